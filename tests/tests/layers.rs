@@ -119,6 +119,31 @@ fn report() {
     assert_layers("report", &[], layers);
 }
 
+/// Several modules add methods to `Client` and `Bucket`. The test does not see calls of these.
+#[test]
+fn client() {
+    let layers = &[
+        "local refusal unsent value",
+        "budget config latency lifetime op_id quorum session",
+        "error regions",
+        "client_metrics entry explain routing",
+        "link",
+        "client dial",
+        "bucket failover",
+        "connect retry",
+        "execute",
+        "requests",
+        "bucket_properties listing watch writes",
+        "reads",
+        "crdt json",
+        "batch value_path",
+        "counter",
+        "handles",
+        "internal",
+    ];
+    assert_layers("client", &[], layers);
+}
+
 #[test]
 fn crdt() {
     assert_layers(

@@ -5,9 +5,9 @@ use quorate_protocol::{Action, Answer, KeyWrite, Request, Write};
 
 use crate::bucket::Bucket;
 use crate::crdt::ChangeRequest;
+use crate::entry::Entry;
 use crate::error::Error;
 use crate::explain::Explained;
-use crate::listing::Entry;
 use crate::requests::{Draft, awaited, unexpected};
 use crate::writes::{DeleteRequest, PutRequest, write_options};
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use quorate_transport::{CredentialsError, PemText};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::internal::local;
+use crate::local;
 
 /// The addresses of the cluster, and the client's certificate.
 ///

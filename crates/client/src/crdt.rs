@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_crdt::{Bound, Operation};
+use quorate_crdt::Operation;
 use quorate_protocol::{Action, Change, KeyAnswer, Options, Write};
 
+use crate::bucket::Bucket;
+use crate::entry::{Entry, Shown};
 use crate::error::Error;
 use crate::explain::Explained;
-use crate::handles::Counter;
-use crate::listing::Entry;
-use crate::reads::Shown;
-use crate::requests::{CONTEXT, Draft, awaited};
+use crate::requests::{Draft, TTL, awaited};
 use crate::writes::{conditions, ttl, write_options};
 
 /// An operation on a counter, set or map under construction: await it to send it.
@@ -20,7 +19,8 @@ use crate::writes::{conditions, ttl, write_options};
 /// adds to counters and has no [`ttl`](Self::ttl). It counts once. If the future is dropped before
 /// it is ready, the operation may happen or not.
 ///
-/// `R` says what the answer is: [`Counted`] for an addition to a counter, and else [`Changed`].
+/// `R` says what the answer is: [`Counted`](crate::Counted) for an addition to a counter, and else
+/// [`Changed`].
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
 pub struct ChangeRequest<R = Changed>(pub(crate) Draft<Write>, pub(crate) R);
@@ -30,14 +30,6 @@ pub struct ChangeRequest<R = Changed>(pub(crate) Draft<Write>, pub(crate) R);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Changed;
-
-/// The answer to an addition is the new number of the counter, an `i64`. It may lack what others
-/// have just added through other nodes.
-#[derive(Clone, Debug)]
-pub struct Counted {
-    counter: Counter,
-    by: i64,
-}
 
 impl<R> ChangeRequest<R> {
     write_options!();
@@ -74,14 +66,14 @@ impl<R> ChangeRequest<R> {
         self
     }
 
-    fn change(&mut self) -> &mut Change {
+    pub(crate) fn change(&mut self) -> &mut Change {
         match &mut self.0.key().action {
             Action::Change(change) => change,
             other => unreachable!("a change is {other:?}"),
         }
     }
 
-    async fn send(mut self) -> Explained<Option<Shown>> {
+    pub(crate) async fn send(mut self) -> Explained<Option<Shown>> {
         let key = self.0.key().key.clone();
         let bucket = self.0.key().bucket.clone();
         let bucket = self.0.client.bucket(bucket);
@@ -107,7 +99,7 @@ impl<R> ChangeRequest<R> {
 }
 
 /// The error of a successful operation whose new value cannot be read.
-fn without_value(error: Error) -> Error {
+pub(crate) fn without_value(error: Error) -> Error {
     Error::Unexpected {
         node: "the node".to_owned(),
         what: format!("without the new value, and it cannot be read: {error}"),
@@ -116,81 +108,32 @@ fn without_value(error: Error) -> Error {
 }
 
 impl ChangeRequest<Changed> {
-    /// The same request, which returns the new number of this counter.
-    pub(crate) fn counting(mut self, counter: Counter, by: i64) -> ChangeRequest<Counted> {
-        self.0.request.options.return_body = true;
-        self.0.forbid(CONTEXT, "an addition removes nothing");
-        ChangeRequest(self.0, Counted { counter, by })
-    }
-
     async fn run(self) -> Explained<Option<Shown>> {
         self.send().await
     }
 }
 
-impl ChangeRequest<Counted> {
-    /// Adds only if the result is at least `min`. For example, `decr().min(0)` reserves an item
-    /// that is in stock.
-    ///
-    /// Otherwise, nothing is counted, and the error is
-    /// [`Refusal::ConditionFailed`](crate::Refusal::ConditionFailed). If all clients subtract with
-    /// a minimum, the counter stays at `min` or more while the cluster is healthy.
-    pub fn min(self, min: i64) -> Self {
-        self.bound(Bound::Min(min))
-    }
+awaited!(ChangeRequest<Changed> => Option<Shown>);
 
-    /// Adds only if the result is at most `max`, in the same way as [`min`](ChangeRequest::min). An
-    /// addition has one bound, and is refused if it has two.
+#[doc(hidden)]
+impl Bucket {
+    /// Applies an operation to a counter, set or map of any kind.
     ///
-    /// This allows an address 5 requests a minute:
-    ///
-    /// ```no_run
-    /// # async fn example(requests: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
-    /// use quorate_client::Refusal;
-    /// use std::time::Duration;
-    ///
-    /// let count = requests.counter("192.0.2.7").incr().max(5);
-    /// match count.ttl_if_new(Duration::from_secs(60)).await {
-    ///     Ok(count) => println!("request {count} of 5"),
-    ///     Err(error) if error.refusal() == Some(Refusal::ConditionFailed) => {
-    ///         println!("too many requests");
-    ///     }
-    ///     Err(error) => return Err(error),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn max(self, max: i64) -> Self {
-        self.bound(Bound::Max(max))
-    }
-
-    fn bound(mut self, bound: Bound) -> Self {
-        self.0.give("a bound");
-        let by = self.1.by;
-        let operation = Operation::BoundedIncrement { by, bound };
-        let operation = self.1.counter.within(operation);
-        self.change().operations = vec![operation.encode()];
-        self
-    }
-
-    async fn run(self) -> Explained<i64> {
-        let counter = self.1.counter.clone();
-        let Explained {
-            result,
-            explanation,
-        } = self.send().await;
-        let result = match result {
-            Ok(Some(shown)) => counter.number(shown.value),
-            // Another client has deleted it.
-            Ok(None) => counter.get().await.map_err(without_value),
-            Err(error) => Err(error),
+    /// An operation that adds to a counter gets an id, by which the counter recognises a retry.
+    pub fn change(&self, key: impl Into<String>, operation: &Operation) -> ChangeRequest {
+        let change = Change {
+            operations: vec![operation.encode()],
+            op_id: operation.counts().then(|| self.client.next_op_id()),
+            ..Change::default()
         };
-        Explained {
-            result,
-            explanation,
+        let mut draft = self.write(key, Action::Change(change));
+        if !operation.counts() {
+            draft.forbid("op_id", "only increments have an id");
+            draft.forbid("again", "only increments have an id");
         }
+        if *operation == Operation::Delete {
+            draft.forbid(TTL, "a delete leaves no value");
+        }
+        ChangeRequest(draft, Changed)
     }
 }
-
-awaited!(ChangeRequest<Changed> => Option<Shown>);
-awaited!(ChangeRequest<Counted> => i64);

@@ -7,9 +7,9 @@ use std::time::Duration;
 use quorate_protocol::QuorumTimeout;
 
 use crate::config::ConfigError;
-use crate::reads::Found;
 use crate::refusal::Refusal;
 use crate::unsent::Unsent;
+use crate::value::Found;
 
 /// Why a request, or connecting to a cluster, failed.
 ///

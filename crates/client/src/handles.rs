@@ -1,198 +1,33 @@
-//! Handles for counters, sets and maps, and for the fields of maps.
+//! Handles for sets and maps, and for the fields of maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_crdt::json::Request;
-use quorate_crdt::{Field, FieldError, Kind as FieldKind, Operation, Value};
+use quorate_crdt::{FieldError, Kind as FieldKind, Operation, Value};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::bucket::Bucket;
-use crate::crdt::{ChangeRequest, Counted};
+use crate::counter::Counter;
+use crate::crdt::ChangeRequest;
 use crate::error::Error;
+use crate::value_path::ValuePath;
 
 impl Bucket {
     /// A handle for a key in a bucket of kind [`Counter`](crate::Kind::Counter).
     pub fn counter(&self, key: impl Into<String>) -> Counter {
-        Counter(self.place(key))
+        Counter(ValuePath::new(self, key))
     }
 
     /// A handle for a key in a bucket of kind [`Set`](crate::Kind::Set).
     pub fn set(&self, key: impl Into<String>) -> Set {
-        Set(self.place(key))
+        Set(ValuePath::new(self, key))
     }
 
     /// A handle for a key in a bucket of kind [`Map`](crate::Kind::Map).
     pub fn map(&self, key: impl Into<String>) -> Map {
-        Map(self.place(key))
-    }
-
-    fn place(&self, key: impl Into<String>) -> ValuePath {
-        ValuePath {
-            bucket: self.clone(),
-            key: key.into(),
-            path: Vec::new(),
-        }
-    }
-}
-
-/// Where a value is: in a key, or in a field of a map.
-#[derive(Clone, Debug)]
-struct ValuePath {
-    bucket: Bucket,
-    key: String,
-    /// The names and kinds of the fields that lead to the value, from the outermost map.
-    path: Vec<(String, FieldKind)>,
-}
-
-impl ValuePath {
-    fn field(&self, name: impl Into<String>, kind: FieldKind) -> ValuePath {
-        let mut place = self.clone();
-        place.path.push((name.into(), kind));
-        place
-    }
-
-    fn fields(&self) -> Result<Vec<Field>, String> {
-        let fields = self.path.iter().map(|(name, kind)| Field::new(name, *kind));
-        fields.collect::<Result<_, _>>().map_err(|e| e.to_string())
-    }
-
-    fn valid_fields(&self) -> Result<Vec<Field>, Error> {
-        let fields = self.fields();
-        fields.map_err(|reason| Error::InvalidRequest { reason })
-    }
-
-    async fn read(&self) -> Result<Option<Value>, Error> {
-        let fields = self.valid_fields()?;
-        let value = self.bucket.show(&self.key).await?.map(|shown| shown.value);
-        self.select(fields, value)
-    }
-
-    /// The value of this place in the value of its key.
-    fn select(&self, fields: Vec<Field>, mut value: Option<Value>) -> Result<Option<Value>, Error> {
-        for field in fields {
-            value = match value {
-                Some(Value::Map(mut fields)) => fields.remove(&field),
-                Some(other) => return Err(self.not_a("map", &other)),
-                None => None,
-            };
-        }
-        Ok(value)
-    }
-
-    fn unreadable(&self, reason: String) -> Error {
-        let key = self.key.clone();
-        Error::Unreadable { key, reason }
-    }
-
-    /// The error for a value in a bucket of another kind.
-    fn not_a(&self, expected: &str, found: &Value) -> Error {
-        let found = match found {
-            Value::Counter(_) => "a counter",
-            Value::Set(_) => "a set",
-            Value::Map(_) => "a map",
-            _ => "another value",
-        };
-        self.unreadable(format!("it is {found}, not a {expected}"))
-    }
-
-    fn change(&self, operation: Operation) -> ChangeRequest {
-        self.change_in(self.fields(), operation)
-    }
-
-    fn delete(&self) -> ChangeRequest {
-        let mut fields = self.fields();
-        let operation = match fields.as_mut().map(Vec::pop) {
-            Ok(Some(field)) => Operation::Update {
-                update: BTreeMap::new(),
-                remove: vec![field],
-            },
-            _ => Operation::Delete,
-        };
-        self.change_in(fields, operation)
-    }
-
-    /// Applies an operation to the value at the end of these fields.
-    fn change_in(&self, fields: Result<Vec<Field>, String>, operation: Operation) -> ChangeRequest {
-        match fields {
-            Ok(fields) => self.bucket.change(&self.key, &within(fields, operation)),
-            Err(reason) => self.bucket.change(&self.key, &operation).refuse(reason),
-        }
-    }
-}
-
-/// The operation on a map that applies this one to the value at the end of these fields.
-fn within(fields: Vec<Field>, operation: Operation) -> Operation {
-    let update = |operation, field| Operation::Update {
-        update: [(field, operation)].into(),
-        remove: Vec::new(),
-    };
-    fields.into_iter().rev().fold(operation, update)
-}
-
-/// A counter. If several clients add to it at the same time, every addition counts.
-#[derive(Clone, Debug)]
-pub struct Counter(ValuePath);
-
-impl Counter {
-    /// Adds to the counter. A negative number subtracts. If the outcome is unknown, the client
-    /// sends an operation without a `ttl` again, and it counts once. Clones of the returned request
-    /// count once together.
-    ///
-    /// The answer is the new number. [`min`](ChangeRequest::min) and [`max`](ChangeRequest::max)
-    /// limit it.
-    pub fn add(&self, by: i64) -> ChangeRequest<Counted> {
-        let change = self.0.change(Operation::Increment(by));
-        change.counting(self.clone(), by)
-    }
-
-    /// Adds 1.
-    pub fn incr(&self) -> ChangeRequest<Counted> {
-        self.add(1)
-    }
-
-    /// Subtracts 1.
-    pub fn decr(&self) -> ChangeRequest<Counted> {
-        self.add(-1)
-    }
-
-    /// The operation on the counter's key that applies this one to the counter.
-    pub(crate) fn within(&self, operation: Operation) -> Operation {
-        // If a field is invalid, the request has been refused already.
-        within(self.0.fields().unwrap_or_default(), operation)
-    }
-
-    /// The counter's number in the value of its key.
-    pub(crate) fn number(&self, value: Value) -> Result<i64, Error> {
-        self.number_of(self.0.select(self.0.valid_fields()?, Some(value))?)
-    }
-
-    /// The counter's value. It is 0 if nothing was counted. Dropping the future leaves nothing
-    /// behind.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any read. [`Error::Unreadable`] if the bucket has another kind, or if the
-    /// value exceeds 64 bits. [`Bucket::show`] returns any value.
-    pub async fn get(&self) -> Result<i64, Error> {
-        self.number_of(self.0.read().await?)
-    }
-
-    fn number_of(&self, value: Option<Value>) -> Result<i64, Error> {
-        match value {
-            Some(Value::Counter(total)) => {
-                let small = i64::try_from(total);
-                small.map_err(|_| self.0.unreadable(format!("{total} exceeds 64 bits")))
-            }
-            None => Ok(0),
-            Some(other) => Err(self.0.not_a("counter", &other)),
-        }
-    }
-
-    /// Resets the counter: removes the additions that a read quorum sees.
-    pub fn delete(&self) -> ChangeRequest {
-        self.0.delete()
+        Map(ValuePath::new(self, key))
     }
 }
 

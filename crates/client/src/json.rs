@@ -11,12 +11,14 @@ use tokio::time::Instant;
 
 use crate::bucket::Bucket;
 use crate::client::deadline;
+use crate::entry::parse;
 use crate::error::Error;
 use crate::lifetime::Lifetime;
 use crate::quorum::IntoQuorum;
-use crate::reads::{Found, GetRequest, Value};
+use crate::reads::GetRequest;
 use crate::refusal::Refusal;
 use crate::requests::Pending;
+use crate::value::Found;
 use crate::writes::PutRequest;
 
 /// The upper bound of the random pause before the second attempt of an update. It doubles with each
@@ -334,8 +336,11 @@ async fn may_use_fallbacks(bucket: &Bucket, get: &GetRequest, error: &Error) -> 
     use quorate_protocol::Refusal::Unavailable;
 
     let lacks_primary = matches!(
-        crate::internal::refusal(error),
-        Some(Unavailable { answered: 0, .. })
+        error,
+        Error::Refused {
+            refusal: Unavailable { answered: 0, .. },
+            ..
+        }
     );
     if !lacks_primary || get.request().options.pr.is_some() {
         return false;
@@ -361,13 +366,6 @@ where
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
     }
-}
-
-pub(crate) fn parse<T: DeserializeOwned>(key: &str, value: &Value) -> Result<T, Error> {
-    serde_json::from_slice(&value.data).map_err(|error| Error::Unreadable {
-        key: key.to_owned(),
-        reason: error.to_string(),
-    })
 }
 
 fn parse_all<T: DeserializeOwned>(found: &Found) -> Result<Vec<T>, Error> {

@@ -142,9 +142,9 @@
 // `routing` decides which node gets a request and what follows from an outcome. `regions` decides
 // which region gets it. Both do no I/O. `failover` probes the regions, and follows a move.
 // `link` keeps one connection per node, `retry` sends a request to one node after the other, and
-// `client` drives them. `reads`, `writes`, `crdt`, `json`, `listing` and `batch` build the
-// requests, for which `bucket` and `handles` are the entry points. `internal` has what only
-// Quorate's own programs use.
+// `execute` drives them. `client` has their shared state. `reads`, `writes`, `crdt`, `json`,
+// `listing` and `batch` build the requests, for which `bucket`, `counter` and `handles` are the
+// entry points. `internal` has what only Quorate's own programs use.
 
 mod batch;
 mod bucket;
@@ -153,8 +153,13 @@ mod budget;
 mod client;
 mod client_metrics;
 mod config;
+mod connect;
+mod counter;
 mod crdt;
+mod dial;
+mod entry;
 mod error;
+mod execute;
 mod explain;
 mod failover;
 mod handles;
@@ -165,6 +170,7 @@ mod latency;
 mod lifetime;
 mod link;
 mod listing;
+mod local;
 mod op_id;
 mod quorum;
 mod reads;
@@ -175,6 +181,8 @@ mod retry;
 mod routing;
 mod session;
 mod unsent;
+mod value;
+mod value_path;
 mod watch;
 mod writes;
 
@@ -184,16 +192,19 @@ pub use bucket_properties::{BucketDescription, BucketSetup, Kind};
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{ClientConfig, ConfigError, Pem};
-pub use crdt::{ChangeRequest, Changed, Counted};
+pub use counter::{Counted, Counter};
+pub use crdt::{ChangeRequest, Changed};
+pub use entry::{Entry, Shown};
 pub use error::Error;
 pub use explain::{ExplainRequest, Explained, Explanation};
-pub use handles::{Counter, Flag, Map, Register, Set};
+pub use handles::{Flag, Map, Register, Set};
 pub use json::{GetJsonRequest, UpdateJsonRequest, Updated};
 pub use lifetime::Lifetime;
-pub use listing::{Entry, Keys, Range};
+pub use listing::{Keys, Range};
 pub use quorum::{IntoQuorum, Quorum};
-pub use reads::{Found, GetRequest, ShowRequest, Shown, Sibling, Value};
+pub use reads::{GetRequest, ShowRequest};
 pub use refusal::Refusal;
 pub use session::{Session, SessionError};
+pub use value::{Found, Sibling, Value};
 pub use watch::{Mirror, Watch, WatchEvent};
 pub use writes::{DeleteRequest, ExpireRequest, PutRequest};

@@ -3,17 +3,14 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use bytes::Bytes;
-use quorate_crdt::Value as TypedValue;
 use quorate_protocol::{
     Answer, Backoff, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Options, Request,
 };
 use serde::de::DeserializeOwned;
 
 use crate::bucket::Bucket;
+use crate::entry::Entry;
 use crate::error::Error;
-use crate::json::parse;
-use crate::reads::{Found, Sibling, Value, crdt_as_json};
 use crate::requests::{Draft, Pending, options, unexpected};
 
 /// How often a page is requested while its errors are temporary, and the first pause between two
@@ -40,90 +37,6 @@ struct Progress<T> {
     /// How many keys may follow those in `page`.
     keys_left: u64,
     to_item: fn(String, Option<KeyContent>) -> Result<T, Error>,
-}
-
-/// A key, with what it holds. [`Entry::one`] and [`Entry::json`] return a single value.
-/// [`Found`] and [`Shown`](crate::Shown) can be made from it with `try_from`, and have everything.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// The key.
-    pub key: String,
-    /// The context of the read. A put or delete with this context replaces exactly what was read.
-    pub context: Bytes,
-    pub(crate) content: Content,
-}
-
-/// What a key holds.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Content {
-    /// One value, or several concurrent ones.
-    Values(Vec<Sibling>),
-    /// A counter, set or map.
-    Crdt {
-        /// The value.
-        value: TypedValue,
-        /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
-        expires_ms: Option<u64>,
-    },
-}
-
-impl Entry {
-    pub(crate) fn new(key: String, content: KeyContent) -> Result<Self, Error> {
-        let (content, context) = match content {
-            KeyContent::Values { siblings, context } => {
-                let siblings = siblings.into_iter().map(Sibling::from);
-                (Content::Values(siblings.collect()), context)
-            }
-            KeyContent::Crdt(crdt) => match TypedValue::decode(&crdt.value) {
-                Ok(value) => {
-                    let expires_ms = crdt.expires_ms;
-                    (Content::Crdt { value, expires_ms }, crdt.context)
-                }
-                Err(error) => {
-                    let reason = error.to_string();
-                    return Err(Error::Unreadable { key, reason });
-                }
-            },
-        };
-        Ok(Entry {
-            key,
-            content,
-            context,
-        })
-    }
-
-    /// The value, if there is only one. Equal siblings count as one value.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Siblings`] with all values, if they differ. [`Error::Unreadable`] for a counter,
-    /// set or map.
-    pub fn one(&self) -> Result<Value, Error> {
-        match &self.content {
-            Content::Values(siblings) => {
-                let found = Found::new(&self.key, siblings.clone(), self.context.clone());
-                found.one().cloned()
-            }
-            Content::Crdt { .. } => Err(Error::Unreadable {
-                key: self.key.clone(),
-                reason: "it is a counter, a set or a map: read it with `json`".to_owned(),
-            }),
-        }
-    }
-
-    /// What the key holds, as a type of the program. The type is read as JSON. For a counter, it is
-    /// a number. For a set, it is a list of texts. For a map, it is a type as for
-    /// [`Map::get`](crate::Map::get).
-    ///
-    /// # Errors
-    ///
-    /// As [`Entry::one`]. [`Error::Unreadable`] if the type cannot hold the content.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        match &self.content {
-            Content::Values(_) => parse(&self.key, &self.one()?),
-            Content::Crdt { value, .. } => crdt_as_json(&self.key, value),
-        }
-    }
 }
 
 /// An item of a listing with values.

@@ -4,175 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_crdt::Value as TypedValue;
 use quorate_protocol::{
     Answer, BucketAction, BucketKind, BucketRequest, Get, KeyAnswer, Options, Request,
 };
-use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
+use crate::entry::{Entry, Shown, wrong_kind};
 use crate::error::Error;
 use crate::explain::Explained;
-use crate::listing::{Content, Entry};
 use crate::requests::{Draft, awaited, of_key, options, unexpected};
+use crate::value::Found;
 use crate::writes::touch;
 
 /// How many reads [`Bucket::get_all`] sends at a time.
 const GETS_AT_ONCE: usize = 64;
-
-/// The current values of a key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Found {
-    key: String,
-    /// One value, or several concurrent ones.
-    pub siblings: Vec<Sibling>,
-    /// The context of the read. A put or delete with this context replaces exactly these values.
-    pub context: Bytes,
-}
-
-/// A value with its content type and metadata.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Value {
-    /// The bytes, exactly as a client has stored them.
-    pub data: Bytes,
-    /// The media type, if the value has one.
-    pub content_type: Option<String>,
-    /// The metadata: names and texts.
-    pub meta: Vec<(String, String)>,
-}
-
-/// One of a key's current values.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Sibling {
-    /// The value with its content type and metadata.
-    pub value: Value,
-    /// The id of the write that stored it, for display and for
-    /// [`if_match`](crate::PutRequest::if_match).
-    pub dot: String,
-    /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
-    pub expires_ms: Option<u64>,
-}
-
-impl Found {
-    /// The values of a key.
-    pub(crate) fn new(key: &str, siblings: Vec<Sibling>, context: Bytes) -> Self {
-        Found {
-            key: key.to_owned(),
-            siblings,
-            context,
-        }
-    }
-
-    /// A key with these values, for tests.
-    #[cfg(test)]
-    pub(crate) fn of(key: &str, values: &[&'static str]) -> Self {
-        let sibling = |text: &&'static str| Sibling {
-            value: quorate_protocol::Value::new(*text).into(),
-            dot: String::new(),
-            expires_ms: None,
-        };
-        Found {
-            key: key.to_owned(),
-            siblings: values.iter().map(sibling).collect(),
-            context: Bytes::new(),
-        }
-    }
-
-    /// The key that was read.
-    #[must_use]
-    pub fn key(&self) -> &str {
-        &self.key
-    }
-
-    /// The value, if there is only one. Equal siblings count as one value.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Siblings`] with all values, if they differ.
-    pub fn one(&self) -> Result<&Value, Error> {
-        match &self.siblings[..] {
-            [first, others @ ..] if others.iter().all(|other| other.value == first.value) => {
-                Ok(&first.value)
-            }
-            _ => Err(Error::Siblings(self.clone())),
-        }
-    }
-}
-
-impl TryFrom<Entry> for Found {
-    type Error = Error;
-
-    fn try_from(entry: Entry) -> Result<Self, Error> {
-        match entry.content {
-            Content::Values(siblings) => Ok(Found::new(&entry.key, siblings, entry.context)),
-            Content::Crdt { .. } => Err(wrong_kind(entry.key, true)),
-        }
-    }
-}
-
-/// The result of reading a counter, set or map.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shown {
-    key: String,
-    pub(crate) value: TypedValue,
-    /// The context of the read. An operation with this context removes only what was read.
-    pub context: Bytes,
-    /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
-    pub expires_ms: Option<u64>,
-}
-
-impl Shown {
-    /// The value as a type of the program. The type is read as JSON. For a counter, it is a number.
-    /// For a set, it is a list of texts. For a map, it is a type as for
-    /// [`Map::get`](crate::Map::get).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unreadable`] if the type cannot hold the value.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        crdt_as_json(&self.key, &self.value)
-    }
-}
-
-/// Converts a counter, set or map into a type of the program.
-pub(crate) fn crdt_as_json<T: DeserializeOwned>(key: &str, value: &TypedValue) -> Result<T, Error> {
-    serde_json::from_value(value.to_json()).map_err(|error| Error::Unreadable {
-        key: key.to_owned(),
-        reason: error.to_string(),
-    })
-}
-
-impl TryFrom<Entry> for Shown {
-    type Error = Error;
-
-    fn try_from(entry: Entry) -> Result<Self, Error> {
-        match entry.content {
-            Content::Crdt { value, expires_ms } => Ok(Shown {
-                key: entry.key,
-                value,
-                context: entry.context,
-                expires_ms,
-            }),
-            Content::Values(_) => Err(wrong_kind(entry.key, false)),
-        }
-    }
-}
-
-/// The error for a read with the method for another kind of value.
-fn wrong_kind(key: String, is_crdt: bool) -> Error {
-    let reason = if is_crdt {
-        "it is a counter, a set or a map: read it with `show`, or with `get` of the handles \
-         `counter`, `set` and `map`"
-    } else {
-        "it is not a counter, set or map: read it with `get`"
-    };
-    let reason = reason.to_owned();
-    Error::Unreadable { key, reason }
-}
 
 /// Refuses a touch whose result would be of the wrong kind, before it changes the time to live.
 /// Asks for the kind of the bucket, unless the client knows that it fits.
@@ -370,20 +216,5 @@ impl Bucket {
                 None => return Ok(all),
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn equal_siblings_count_as_one_value() {
-        assert_eq!(Found::of("k", &["a", "a"]).one().unwrap().data, "a");
-        let error = Found::of("k", &["a", "b"]).one().unwrap_err();
-        assert!(
-            matches!(&error, Error::Siblings(found) if found.siblings.len() == 2),
-            "{error}"
-        );
     }
 }

@@ -199,7 +199,7 @@ pub(crate) fn given_twice(option: &str) -> String {
 macro_rules! options {
     ($($(#[$doc:meta])* $name:ident),*) => {
         $($(#[$doc])*
-        pub fn $name(mut self, quorum: impl crate::IntoQuorum) -> Self {
+        pub fn $name(mut self, quorum: impl crate::quorum::IntoQuorum) -> Self {
             self.0.give(stringify!($name));
             match quorum.into_quorum() {
                 Ok(quorum) => self.0.request.options.$name = Some(quorum),
@@ -231,14 +231,14 @@ macro_rules! awaited {
     ($name:ty => $result:ty) => {
         impl $name {
             /// Also returns an explanation of how the request was carried out.
-            pub fn explain(mut self) -> crate::ExplainRequest<Self> {
+            pub fn explain(mut self) -> crate::explain::ExplainRequest<Self> {
                 self.0.request.options.explain = true;
-                crate::ExplainRequest(self)
+                crate::explain::ExplainRequest(self)
             }
         }
 
         impl std::future::IntoFuture for $name {
-            type Output = Result<$result, crate::Error>;
+            type Output = Result<$result, crate::error::Error>;
             type IntoFuture = crate::requests::Pending<'static, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
@@ -246,8 +246,8 @@ macro_rules! awaited {
             }
         }
 
-        impl std::future::IntoFuture for crate::ExplainRequest<$name> {
-            type Output = crate::Explained<$result>;
+        impl std::future::IntoFuture for crate::explain::ExplainRequest<$name> {
+            type Output = crate::explain::Explained<$result>;
             type IntoFuture = crate::requests::Pending<'static, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {

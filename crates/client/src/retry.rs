@@ -17,7 +17,8 @@ use quorate_protocol::{Answer, Header, Refusal, Request};
 use quorate_ring::NodeId;
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::{CONNECTION_ATTEMPT_DELAY, Client, ClusterView};
+use crate::client::{Client, ClusterView};
+use crate::dial::CONNECTION_ATTEMPT_DELAY;
 use crate::error::Error;
 use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, PendingRequest};

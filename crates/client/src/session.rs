@@ -4,26 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use quorate_protocol::{Answer, Refusal, Request, Trace};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
-use crate::client::{Client, deadline};
-use crate::error::Error;
-use crate::explain::Explained;
-
-/// The minimum pause before the client asks again, because the nodes lack writes that the session
-/// has seen. The actual pause is random, up to twice as long. The minimum doubles each time, up to
-/// eight times this value.
-const PAUSE: Duration = Duration::from_millis(10);
-
-/// What one user has seen of the cluster's keys. A session ([`Client::in_session`]) gives these
-/// guarantees for each key, regardless of `r`, `w` and the nodes that answer:
+/// What one user has seen of the cluster's keys. A session
+/// ([`Client::in_session`](crate::Client::in_session)) gives these guarantees for each key,
+/// regardless of `r`, `w` and the nodes that answer:
 ///
 /// - *Read your writes*: a read returns the session's earlier writes, or newer values that replaced
 ///   them.
@@ -33,9 +22,9 @@ const PAUSE: Duration = Duration::from_millis(10);
 ///   session has seen, and nothing else.
 ///
 /// If no reachable node has everything that the session has seen, a read is repeated until it times
-/// out. It is then refused as [`Refusal::SessionNotSatisfied`]. There are no guarantees across
-/// keys, or for listings. If a write returns the key's values, these are the values that the
-/// answering node has.
+/// out. It is then refused as [`SessionNotSatisfied`](crate::Refusal::SessionNotSatisfied). There
+/// are no guarantees across keys, or for listings. If a write returns the key's values, these are
+/// the values that the answering node has.
 ///
 /// A session can be converted to text, and continued in another process:
 ///
@@ -85,7 +74,7 @@ impl Session {
         }
     }
 
-    fn of(&self, bucket: &str, key: &str) -> Vec<Bytes> {
+    pub(crate) fn of(&self, bucket: &str, key: &str) -> Vec<Bytes> {
         let keys = self.keys();
         let seen = keys.get(bucket).and_then(|bucket| bucket.get(key));
         seen.into_iter()
@@ -95,7 +84,7 @@ impl Session {
     }
 
     /// Stores the token of an answer. It replaces the tokens that were `sent` with the request.
-    fn store(&self, (bucket, key): (&str, &str), sent: &[Bytes], seen: Bytes) {
+    pub(crate) fn store(&self, (bucket, key): (&str, &str), sent: &[Bytes], seen: Bytes) {
         let mut keys = self.keys();
         let bucket = keys.entry(bucket.to_owned()).or_default();
         let known = bucket.entry(key.to_owned()).or_default();
@@ -134,54 +123,6 @@ impl FromStr for Session {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(SessionError::new)?;
         let keys: Keys = rmp_serde::from_slice(&bytes).map_err(SessionError::new)?;
         Ok(Session(Arc::new(Mutex::new(keys))))
-    }
-}
-
-impl Client {
-    /// Sends a request in this client's session.
-    pub(crate) async fn execute_in_session(
-        &self,
-        session: &Session,
-        request: Request,
-        timeout: Option<Duration>,
-        trace: Option<Trace>,
-    ) -> Explained<Answer> {
-        let Some((bucket, key)) = request.target() else {
-            return self.execute(request, timeout, trace, None).await;
-        };
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
-        let deadline = deadline(timeout);
-        let mut pause = PAUSE;
-        loop {
-            let sent = session.of(&bucket, &key);
-            let left = deadline.saturating_duration_since(Instant::now());
-            let seen = Some(sent.clone());
-            let mut explained = self.execute(request.clone(), Some(left), trace, seen).await;
-            explained.result = match explained.result {
-                Ok(Answer::InSession(answer)) => match answer.open() {
-                    Ok((answer, seen)) => {
-                        session.store((&bucket, &key), &sent, seen);
-                        Ok(answer)
-                    }
-                    Err(what) => Err(Error::Unexpected {
-                        node: "the node".into(),
-                        what,
-                        write: request.is_write(),
-                    }),
-                },
-                // Nothing was done. Other nodes will soon have the missing writes.
-                Err(Error::Refused {
-                    refusal: Refusal::SessionNotSatisfied,
-                    ..
-                }) if Instant::now() + 2 * pause < deadline => {
-                    tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>())).await;
-                    pause = (2 * pause).min(8 * PAUSE);
-                    continue;
-                }
-                result => result,
-            };
-            return explained;
-        }
     }
 }
 

@@ -9,8 +9,8 @@ use quorate_protocol::KeyContent;
 
 use crate::bucket::Bucket;
 use crate::client::Client;
+use crate::entry::Entry;
 use crate::error::Error;
-use crate::listing::Entry;
 
 /// What a [`Watch`] reports.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -191,7 +191,7 @@ macro_rules! ttl {
         /// another [`Lifetime`](crate::Lifetime). If this method is not called, a new value has the
         /// default of the bucket, and a counter, set or map that exists keeps its expiry time. A
         /// field of a map has no expiry time of its own.
-        pub fn ttl(mut self, ttl: impl Into<crate::Lifetime>) -> Self {
+        pub fn ttl(mut self, ttl: impl Into<crate::lifetime::Lifetime>) -> Self {
             self.0.set_lifetime(ttl.into().0);
             self
         }

@@ -1,14 +1,11 @@
 //! Raw protocol requests for a bucket.
 
 use bytes::Bytes;
-use quorate_crdt::Operation;
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketDescription, BucketRequest, Change, NewValue, Request,
-    Write,
+    Action, Answer, BucketAction, BucketDescription, BucketRequest, NewValue, Request, Write,
 };
 
 use crate::bucket::Bucket;
-use crate::crdt::{ChangeRequest, Changed};
 use crate::error::Error;
 use crate::explain::Explained;
 use crate::requests::{Draft, awaited, unexpected};
@@ -38,26 +35,6 @@ impl Bucket {
             }
             other => Err(unexpected(&other, write)),
         }
-    }
-
-    /// Applies an operation to a counter, set or map of any kind.
-    ///
-    /// An operation that adds to a counter gets an id, by which the counter recognises a retry.
-    pub fn change(&self, key: impl Into<String>, operation: &Operation) -> ChangeRequest {
-        let change = Change {
-            operations: vec![operation.encode()],
-            op_id: operation.counts().then(|| self.client.next_op_id()),
-            ..Change::default()
-        };
-        let mut draft = self.write(key, Action::Change(change));
-        if !operation.counts() {
-            draft.forbid("op_id", "only increments have an id");
-            draft.forbid("again", "only increments have an id");
-        }
-        if *operation == Operation::Delete {
-            draft.forbid(crate::requests::TTL, "a delete leaves no value");
-        }
-        ChangeRequest(draft, Changed)
     }
 
     /// Stores several siblings in place of the values that the [context](RestoreRequest::context)

@@ -4,11 +4,11 @@ use quorate_crdt::Value as TypedValue;
 use quorate_protocol as protocol;
 
 use crate::bucket_properties::BucketDescription;
+use crate::entry::{Content, Entry, Shown};
 use crate::explain::Explanation;
 use crate::lifetime::Lifetime;
-use crate::listing::{Content, Entry};
 use crate::quorum::IntoQuorum;
-use crate::reads::{Shown, Sibling, Value};
+use crate::value::{Sibling, Value};
 
 #[doc(hidden)]
 impl From<BucketDescription> for protocol::BucketDescription {

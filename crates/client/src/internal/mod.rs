@@ -7,17 +7,22 @@ mod bucket;
 mod config;
 mod convert;
 mod forward;
-pub mod local;
 mod operations;
 
 use quorate_protocol::Refusal;
 
+pub use crate::dial::NodeDescription;
+pub use crate::entry::Content;
 pub use crate::link::InProcess;
-pub use crate::listing::Content;
 pub use bucket::RestoreRequest;
-pub use operations::{FailoverStats, NodeDescription};
+pub use operations::FailoverStats;
 
 use crate::error::Error;
+
+/// Discovery of the local `quorate dev` cluster through a lock file.
+pub mod local {
+    pub use crate::local::{LocalCluster, LocalClusterFile, client_config, path, publish};
+}
 
 /// Why a node refused the request, with all details.
 #[must_use]

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BootstrapThrottle, ClusterStatus, Description, KnownLayouts, Repair,
-    Repaired, Request,
+    Answer, ApplyLayout, BootstrapThrottle, ClusterStatus, KnownLayouts, Repair, Repaired, Request,
 };
 use quorate_ring::{Layout, NodeSpec};
 use tokio::task::JoinSet;
 
-use crate::client::{Client, ClusterView, dial_endpoint};
+use crate::client::{Client, ClusterView};
+use crate::dial::{NodeDescription, dial_endpoint};
 use crate::error::Error;
 use crate::link::{InProcess, Transport};
 use crate::regions::RegionPolicy;
@@ -30,39 +30,6 @@ pub struct FailoverStats {
     pub cross_region_retries: u64,
     /// Whether it uses another region than its own now.
     pub is_failed_over: bool,
-}
-
-/// What a node says about itself.
-#[derive(Clone, Debug)]
-pub struct NodeDescription {
-    /// The answering node's name.
-    pub node: String,
-    /// The cluster's layout.
-    pub layout: Arc<Layout>,
-    /// Why the node cannot serve requests. `None` if it can.
-    pub not_ready: Option<String>,
-}
-
-impl NodeDescription {
-    pub(crate) fn parse(description: Description) -> Result<NodeDescription, Error> {
-        let Description {
-            node,
-            not_ready,
-            layout,
-        } = description;
-        match serde_json::from_slice(&layout) {
-            Ok(layout) => Ok(NodeDescription {
-                node,
-                layout: Arc::new(layout),
-                not_ready,
-            }),
-            Err(error) => Err(Error::Unexpected {
-                node,
-                what: format!("with a layout that cannot be read ({error})"),
-                write: false,
-            }),
-        }
-    }
 }
 
 /// Each method sends one request at a time. If the future of a method that changes something is
@@ -111,16 +78,6 @@ impl Client {
             cross_region_retries: self.shared.metrics.cross_region_retries.get(),
             is_failed_over: self.shared.regions().is_failed_over(),
         }
-    }
-
-    /// Sends any request. The default `timeout` is 5 seconds. Returns at most half a second after
-    /// the timeout. This drops the explanation of the request.
-    ///
-    /// # Errors
-    ///
-    /// Refusals and missed quorums are errors here; see [`Error`].
-    pub async fn call(&self, request: Request, timeout: Option<Duration>) -> Result<Answer, Error> {
-        self.call_explained(request, timeout).await.result
     }
 
     /// Asks a node for its name, the layout, and whether it is ready.

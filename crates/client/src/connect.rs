@@ -1,0 +1,135 @@
+//! Connecting to a cluster.
+
+use std::time::Duration;
+
+use quorate_transport::{Endpoint, Tuning};
+
+use crate::client::{Client, ClusterView, deadline};
+use crate::config::{ClientConfig, ConfigError};
+use crate::dial::find_node;
+use crate::error::Error;
+use crate::link::Transport;
+use crate::regions::{DefaultHome, RegionPolicy};
+
+/// The timeout of [`Client::connect`].
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The largest answer that the client accepts, in bytes. The client trusts the cluster's own
+/// limits. Memory is allocated as bytes arrive, regardless of the announced length.
+const FRAME_BYTES_MAX: usize = 1 << 30;
+
+/// The maximum size of the requests that wait for one node, in bytes: 32 puts of the largest value.
+/// At this limit, a bulk load waits for its answers instead of being refused.
+const QUEUED_BYTES_MAX: usize = 256 << 20;
+
+impl Client {
+    /// Connects to the cluster that the environment names ([`ClientConfig::from_env`]):
+    /// `QUORATE_CONFIG` is the path of its `client.toml`. Without this variable, it is the cluster
+    /// that the same user runs with `quorate dev`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`]. [`Error::Config`] if the environment names no cluster.
+    pub async fn from_env() -> Result<Client, Error> {
+        Client::connect(ClientConfig::from_env()?).await
+    }
+
+    /// Connects to the cluster of a [`ClientConfig`], or of the `client.toml` at a path:
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), quorate_client::Error> {
+    /// let client = quorate_client::Client::connect("cluster/client.toml").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This takes at most 5 seconds. The client dials the endpoints in order. It dials the next one
+    /// as soon as a dial fails or takes long. The first endpoint that answers tells it the layout.
+    /// Without a configured region, it then looks for the nearest one. Dropping the future leaves
+    /// nothing behind.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Config`] if the file cannot be read, if no endpoint is given, if the cluster has
+    ///   no region of the configured name, or if [`ClientConfig::region_failover`] needs a region.
+    /// - [`Error::Credentials`] or [`Error::Socket`] if the client cannot dial at all.
+    /// - [`Error::Unreachable`], with what happened at each endpoint.
+    pub async fn connect<C>(config: C) -> Result<Client, Error>
+    where
+        C: TryInto<ClientConfig>,
+        Error: From<C::Error>,
+    {
+        Client::connect_within(config.try_into()?, CONNECT_TIMEOUT).await
+    }
+
+    /// Like [`Client::connect`], with another timeout.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`].
+    pub async fn connect_within(config: ClientConfig, within: Duration) -> Result<Client, Error> {
+        let deadline = deadline(Some(within));
+        let client = Client::connect_to_first(config, within).await?;
+        client.find_nearest_region(deadline).await;
+        Ok(client)
+    }
+
+    /// Like [`Client::connect`], for a command. Without a configured region, the home region is
+    /// that of the first listed endpoint.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`].
+    #[doc(hidden)]
+    pub async fn connect_for_command(config: ClientConfig) -> Result<Client, Error> {
+        Client::open(config, CONNECT_TIMEOUT, DefaultHome::FirstEndpoint).await
+    }
+
+    /// Like [`Client::connect_within`], without the search for the nearest region. So the first
+    /// request goes to the endpoint that has answered.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`].
+    #[doc(hidden)]
+    pub async fn connect_to_first(config: ClientConfig, within: Duration) -> Result<Client, Error> {
+        Client::open(config, within, DefaultHome::Nearest).await
+    }
+
+    async fn open(
+        config: ClientConfig,
+        within: Duration,
+        default_home: DefaultHome,
+    ) -> Result<Client, Error> {
+        let deadline = deadline(Some(within));
+        if config.endpoints.is_empty() {
+            return Err(ConfigError::NoEndpoints.into());
+        }
+        let credentials = config.credentials();
+        let credentials = credentials.map_err(|error| Error::Credentials {
+            reason: error.to_string(),
+        })?;
+        let tuning = Tuning {
+            max_frame: FRAME_BYTES_MAX,
+            max_queued: QUEUED_BYTES_MAX,
+            ..Tuning::default()
+        };
+        let endpoint = Endpoint::dialler(&credentials, tuning);
+        let transport = Transport::Quic(endpoint.map_err(|error| Error::Socket {
+            reason: error.to_string(),
+        })?);
+        let (node, open, described) = find_node(&transport, &config.endpoints, deadline).await?;
+        let policy = RegionPolicy {
+            region: default_home.resolve(&config, &described.layout, node)?,
+            allows_failover: config.region_failover,
+        };
+        let view = ClusterView::new(described.layout, None);
+        let round_trip = open.round_trip();
+        if let Some(link) = view.links.get(&node) {
+            link.opened(open);
+        }
+        let client = Client::new(transport, config.endpoints, view, policy, node);
+        client.shared.regions().measured(node, round_trip);
+        Ok(client)
+    }
+}

@@ -1,0 +1,136 @@
+//! Bootstrap of a client: dials addresses until a node answers with the layout.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::{Answer, Description, Header, Request};
+use quorate_ring::{Layout, NodeId};
+use quorate_transport::{Expected, Identity, resolve};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::Error;
+use crate::link::{NodeConnection, Transport};
+use crate::unsent::Unsent;
+
+/// How long to wait for one endpoint before the next is dialled too. A node that can be reached
+/// answers in a fraction of this time. Without the second dial, a dead node would delay every
+/// command by nearly a second.
+pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(150);
+
+/// What a node says about itself.
+#[derive(Clone, Debug)]
+pub struct NodeDescription {
+    /// The answering node's name.
+    pub node: String,
+    /// The cluster's layout.
+    pub layout: Arc<Layout>,
+    /// Why the node cannot serve requests. `None` if it can.
+    pub not_ready: Option<String>,
+}
+
+impl NodeDescription {
+    pub(crate) fn parse(description: Description) -> Result<NodeDescription, Error> {
+        let Description {
+            node,
+            not_ready,
+            layout,
+        } = description;
+        match serde_json::from_slice(&layout) {
+            Ok(layout) => Ok(NodeDescription {
+                node,
+                layout: Arc::new(layout),
+                not_ready,
+            }),
+            Err(error) => Err(Error::Unexpected {
+                node,
+                what: format!("with a layout that cannot be read ({error})"),
+                write: false,
+            }),
+        }
+    }
+}
+
+/// Dials the addresses and returns the first node that answers.
+pub(crate) async fn find_node(
+    transport: &Transport,
+    addresses: &[String],
+    deadline: Instant,
+) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), Error> {
+    let mut waiting = addresses.iter();
+    let mut dials = JoinSet::new();
+    let mut tried = Vec::new();
+    loop {
+        if let Some(address) = waiting.next() {
+            dials.spawn(dial_endpoint(transport.clone(), address.clone()));
+        }
+        let next_dial = match waiting.len() {
+            0 => deadline,
+            _ => deadline.min(Instant::now() + CONNECTION_ATTEMPT_DELAY),
+        };
+        match timeout_at(next_dial, dials.join_next()).await {
+            Ok(Some(Ok(Ok(found)))) => return Ok(found),
+            Ok(Some(Ok(Err(why)))) => tried.push(why),
+            Ok(Some(Err(panic))) => std::panic::resume_unwind(panic.into_panic()),
+            Ok(None) if waiting.len() == 0 => return Err(Error::unreachable(tried)),
+            Ok(None) => {}
+            Err(_) if Instant::now() >= deadline => {
+                tried.push(Unsent::retryable("the others did not answer in time"));
+                return Err(Error::unreachable(tried));
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// Dials one endpoint and asks it for the layout.
+pub(crate) async fn dial_endpoint(
+    transport: Transport,
+    name: String,
+) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), Unsent> {
+    let endpoint = match &transport {
+        Transport::Quic(endpoint) => endpoint,
+        Transport::InProcess(cluster) => {
+            let layout = cluster.layout();
+            let node = layout.nodes().iter().find(|node| node.quic == name);
+            let node =
+                node.ok_or_else(|| Unsent::permanent(format!("there is no node at {name}")))?;
+            let node = node.id;
+            let open = NodeConnection::in_process(cluster.clone(), node);
+            let described = describe(&name, &open).await?;
+            return Ok((node, open, described));
+        }
+    };
+    let mut last = Unsent::permanent(format!("{name} has no address"));
+    for address in resolve(&name).await? {
+        let connection = match endpoint.dial(address, Expected::AnyNode).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                last = error.into();
+                continue;
+            }
+        };
+        let Identity::Node(id) = *connection.peer() else {
+            return Err(Unsent::permanent(format!("{address} is not a node")));
+        };
+        let open = NodeConnection::new(connection);
+        let described = describe(&address.to_string(), &open).await?;
+        return Ok((NodeId(id), open, described));
+    }
+    Err(last)
+}
+
+async fn describe(address: &str, open: &NodeConnection) -> Result<NodeDescription, Unsent> {
+    let mut sent = open.send(Header::default(), Request::Describe)?;
+    let described = match sent.answer().await.map_err(Unsent::retryable)? {
+        Answer::Described(description) => description,
+        Answer::Refused(refusal) => {
+            return Err(Unsent::retryable(refusal.to_string()).at(address));
+        }
+        _ => {
+            let what = format!("{address} answered with something other than the layout");
+            return Err(Unsent::permanent(what));
+        }
+    };
+    NodeDescription::parse(described).map_err(|error| Unsent::permanent(error.to_string()))
+}
