@@ -103,7 +103,7 @@ impl Client {
             explained.result = match explained.result {
                 Ok(Answer::InSession(answer)) => match answer.open() {
                     Ok((answer, seen)) => {
-                        session.store((&bucket, &key), &sent, seen);
+                        session.store(&bucket, &key, &sent, seen);
                         Ok(answer)
                     }
                     Err(what) => Err(Error::Unexpected {
@@ -173,7 +173,9 @@ impl Client {
             let sending = self.send_with_retries(
                 &view,
                 request.clone(),
-                (timeout, deadline, &header),
+                &header,
+                timeout,
+                deadline,
                 &mut progress,
             );
             let result = sending.await;

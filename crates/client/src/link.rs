@@ -158,8 +158,13 @@ impl NodeConnection {
         let waiting: PendingAnswers = Arc::new(Mutex::new(Some(HashMap::new())));
         let stats = Arc::new(PeerStats::new(sender.rtt()));
         let is_stopping = IsStopping::default();
-        let answers = (waiting.clone(), is_stopping.clone());
-        let reading = read(receiver, sender.clone(), answers, stats.clone());
+        let reading = read(
+            receiver,
+            sender.clone(),
+            waiting.clone(),
+            is_stopping.clone(),
+            stats.clone(),
+        );
         tokio::spawn(reading);
         let channel = Channel::Connection(QuicConnection {
             sender,
@@ -258,7 +263,8 @@ impl NodeConnection {
 async fn read(
     mut receiver: Receiver,
     sender: Sender,
-    (waiting, is_stopping): (PendingAnswers, IsStopping),
+    waiting: PendingAnswers,
+    is_stopping: IsStopping,
     stats: Arc<PeerStats>,
 ) {
     while let Some(frames) = receiver.recv().await {

@@ -63,7 +63,9 @@ impl Client {
         &self,
         view: &Arc<ClusterView>,
         request: Request,
-        (timeout, deadline, header): (Duration, Instant, &Header),
+        header: &Header,
+        timeout: Duration,
+        deadline: Instant,
         progress: &mut RequestProgress,
     ) -> Result<Answer, Error> {
         let shared = &self.shared;

@@ -84,7 +84,7 @@ impl Session {
     }
 
     /// Stores the token of an answer. It replaces the tokens that were `sent` with the request.
-    pub(crate) fn store(&self, (bucket, key): (&str, &str), sent: &[Bytes], seen: Bytes) {
+    pub(crate) fn store(&self, bucket: &str, key: &str, sent: &[Bytes], seen: Bytes) {
         let mut keys = self.keys();
         let bucket = keys.entry(bucket.to_owned()).or_default();
         let known = bucket.entry(key.to_owned()).or_default();
@@ -134,11 +134,11 @@ mod tests {
     fn the_token_of_an_answer_replaces_only_the_tokens_of_its_request() {
         let session = Session::default();
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
-        session.store(("b", "k"), &[], bytes("first"));
+        session.store("b", "k", &[], bytes("first"));
         // Two requests at the same time.
         let sent = session.of("b", "k");
-        session.store(("b", "k"), &sent, bytes("second"));
-        session.store(("b", "k"), &sent, bytes("third"));
+        session.store("b", "k", &sent, bytes("second"));
+        session.store("b", "k", &sent, bytes("third"));
         assert_eq!(session.of("b", "k"), [bytes("second"), bytes("third")]);
         assert_eq!(session.of("b", "other"), Vec::<Bytes>::new());
 
