@@ -76,6 +76,21 @@ fn coordinator() {
     assert_layers("node", &["coordinator"], layers);
 }
 
+/// These modules add methods to one `NodeContext`, whose types are the lowest layer. The test sees
+/// imports, but not calls of these methods.
+#[test]
+fn context() {
+    let layers = &[
+        "NodeContext Peer Waiter",
+        "backlog reconcile timeouts tombstone_count",
+        "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler \
+         schema_agreement",
+        "pending_requests records",
+        "commit_reports",
+    ];
+    assert_layers("node", &["context"], layers);
+}
+
 #[test]
 fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
     let names_kind = |file: &Path| {

@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 
 use crate::api::WorkClass;
 use crate::context::reconcile::ReconcileJob;
-use crate::context::records::TombstoneCount;
+use crate::context::tombstone_count::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::{BucketPurgeJob, CleanupJob};
 use crate::replica::merkle::roots::RootsJob;

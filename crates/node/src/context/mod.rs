@@ -29,6 +29,7 @@ pub(crate) mod replicas;
 pub(crate) mod scheduler;
 pub(crate) mod schema_agreement;
 pub(crate) mod timeouts;
+mod tombstone_count;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
