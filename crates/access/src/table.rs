@@ -269,7 +269,7 @@ impl AccessTable {
     ) -> Result<String, String> {
         let token = format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(random));
         let kind = CredentialKind::Token;
-        self.add(hash(&token), (name, kind), grant, (now_s, expires_s))?;
+        self.add(hash(&token), name, kind, grant, now_s, expires_s)?;
         Ok(token)
     }
 
@@ -287,15 +287,17 @@ impl AccessTable {
         expires_s: Option<u64>,
     ) -> Result<(), String> {
         let kind = CredentialKind::Certificate;
-        self.add(name.to_owned(), (name, kind), grant, (now_s, expires_s))
+        self.add(name.to_owned(), name, kind, grant, now_s, expires_s)
     }
 
     fn add(
         &mut self,
         key: String,
-        (name, kind): (&str, CredentialKind),
+        name: &str,
+        kind: CredentialKind,
         grant: Grant,
-        (created_s, expires_s): (u64, Option<u64>),
+        created_s: u64,
+        expires_s: Option<u64>,
     ) -> Result<(), String> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if name.is_empty() || name.len() > 40 || !name.chars().all(is_allowed) {

@@ -104,7 +104,7 @@ pub async fn create(
         _ => None,
     };
     let is_continued = unfinished.is_some();
-    let begin = |runs| Manifest::new((cluster.clone(), number), partitions, now, runs);
+    let begin = |runs| Manifest::new(cluster.clone(), number, partitions, now, runs);
     let manifest = unfinished.unwrap_or_else(|| {
         let last = last.filter(|last| last.partitions == partitions && !options.full);
         begin(last.map_or_else(Vec::new, |last| last.kept_runs().to_vec()))
@@ -300,8 +300,8 @@ impl NewRun<'_> {
             let after = reached.filter(|reached| reached.bucket == bucket.name);
             self.write_bucket(bucket, after).await?;
         }
-        for uploaded in self.writer.finish().await? {
-            self.uploaded(uploaded).await?;
+        for (file, last) in self.writer.finish().await? {
+            self.uploaded(file, last).await?;
         }
         Ok(())
     }
@@ -470,15 +470,15 @@ impl NewRun<'_> {
             if self.writer.files_ended() > files {
                 self.counted.push_back(self.manifest.buckets.clone());
             }
-            if let Some(uploaded) = uploaded {
-                self.uploaded(uploaded).await?;
+            if let Some((file, last)) = uploaded {
+                self.uploaded(file, last).await?;
             }
         }
         Ok(())
     }
 
     /// A file was uploaded. From now on, an interrupted backup continues after it.
-    async fn uploaded(&mut self, (file, last): (FileInfo, Position)) -> Result<(), Error> {
+    async fn uploaded(&mut self, file: FileInfo, last: Position) -> Result<(), Error> {
         self.manifest.uploaded += file.bytes;
         let run = self.manifest.runs.last_mut().expect("there is a new run");
         run.files.push(file);

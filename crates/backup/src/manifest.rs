@@ -121,7 +121,8 @@ pub(crate) struct Position {
 impl Manifest {
     /// A backup that begins now, on top of these runs.
     pub(crate) fn new(
-        (cluster, number): (String, u64),
+        cluster: String,
+        number: u64,
         partitions: u16,
         started_ms: u64,
         mut runs: Vec<Run>,
@@ -364,7 +365,7 @@ mod tests {
                 buckets: Vec::new(),
             }],
         };
-        let mut manifest = Manifest::new((String::new(), 1), 256, 1, Vec::new());
+        let mut manifest = Manifest::new(String::new(), 1, 256, 1, Vec::new());
         manifest.runs = sizes.iter().map(run).collect();
         manifest
     }

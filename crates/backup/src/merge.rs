@@ -38,7 +38,7 @@ impl RunReader {
     }
 
     fn is_at(&self, at: &Position) -> bool {
-        let current = self.current().map(order);
+        let current = self.current().map(|(bucket, entry)| order(bucket, entry));
         current == Some((&*at.bucket, at.partition, &*at.key))
     }
 
@@ -141,7 +141,8 @@ impl Merged {
             }
             let heads = self.runs.iter().enumerate();
             let heads = heads.filter_map(|(at, run)| Some((at, run.current()?)));
-            let first = heads.min_by(|(a, x), (b, y)| order(*x).cmp(&order(*y)).then(b.cmp(a)));
+            let first =
+                heads.min_by(|(a, x), (b, y)| order(x.0, x.1).cmp(&order(y.0, y.1)).then(b.cmp(a)));
             let Some((latest, (bucket, entry))) = first else {
                 return Ok(None);
             };
@@ -186,7 +187,7 @@ impl Merged {
     }
 }
 
-fn order<'a>((bucket, entry): (&'a str, &'a Entry)) -> (&'a str, u16, &'a str) {
+fn order<'a>(bucket: &'a str, entry: &'a Entry) -> (&'a str, u16, &'a str) {
     (bucket, entry.partition, &entry.key)
 }
 

@@ -167,7 +167,7 @@ pub async fn restore(
         let crdts = crdts.get(&name).cloned();
         // A task of its own starts now, and not only when this function waits for it.
         writing.spawn(async move {
-            let written = write(&client, &*clock, (name, key), content, continues, crdts);
+            let written = write(&client, &*clock, name, key, content, continues, crdts);
             (bytes, written.await)
         });
         while let Some(done) = writing.try_join_next() {
@@ -275,7 +275,8 @@ async fn prepare(
 async fn write(
     client: &Client,
     clock: &dyn Clock,
-    (bucket, key): (String, String),
+    bucket: String,
+    key: String,
     content: StoredContent,
     continues: bool,
     crdts: Option<CrdtRestore>,
@@ -293,7 +294,7 @@ async fn write(
         } else {
             // An earlier attempt may have succeeded.
             let reads_first = continues || attempt > 0 || matches!(content, StoredContent::Crdt(_));
-            write_once(client, (&bucket, &key), &content, reads_first).await
+            write_once(client, &bucket, &key, &content, reads_first).await
         };
         let error = match written {
             Ok(outcome) => return Ok(outcome),
@@ -326,7 +327,8 @@ async fn write(
 
 async fn write_once(
     client: &Client,
-    (bucket, key): (&str, &str),
+    bucket: &str,
+    key: &str,
     content: &StoredContent,
     reads_first: bool,
 ) -> Result<Outcome, ClientError> {
@@ -340,8 +342,7 @@ async fn write_once(
             restore.context(None).await.map(|_| Outcome::Written)
         }
         StoredContent::Crdt(stored) => {
-            let at = (bucket, key);
-            match change_crdt(client, at, stored, Options::default(), None).await {
+            match change_crdt(client, bucket, key, stored, Options::default(), None).await {
                 Ok(changed) => changed.map(|_| Outcome::Written),
                 Err(why) => Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {why}"))),
             }

@@ -163,7 +163,8 @@ pub(crate) fn restored(values: &[StoredValue]) -> Vec<NewValue> {
 /// Those of the client.
 pub async fn replace_values(
     client: &Client,
-    (bucket, key): (&str, &str),
+    bucket: &str,
+    key: &str,
     values: &[StoredValue],
     options: Options,
     timeout: Option<Duration>,
@@ -198,7 +199,8 @@ pub async fn replace_values(
 /// The outer error says why the value cannot be stored at all. The inner one is that of the client.
 pub async fn change_crdt(
     client: &Client,
-    (bucket, key): (&str, &str),
+    bucket: &str,
+    key: &str,
     StoredCrdt { value, expires_ms }: &StoredCrdt,
     options: Options,
     timeout: Option<Duration>,

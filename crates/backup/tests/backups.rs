@@ -379,7 +379,7 @@ async fn an_import_of_a_set_also_sets_its_expiry() {
     };
     let import = async |stored: &StoredCrdt| {
         let options = Options::default();
-        let changed = change_crdt(&client, ("tags", "photo"), stored, options, None).await;
+        let changed = change_crdt(&client, "tags", "photo", stored, options, None).await;
         changed.unwrap().unwrap()
     };
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;

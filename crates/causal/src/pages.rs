@@ -99,7 +99,8 @@ impl PagedDots {
     }
 
     /// Makes a page of these intervals, or several if they are too many.
-    fn store(&mut self, (actor, start): PageId, intervals: &IntervalSet) {
+    fn store(&mut self, id: PageId, intervals: &IntervalSet) {
+        let (actor, start) = id;
         let page = intervals.encode();
         if page.len() > self.page_bytes_max && intervals.len() > 1 {
             let (left, middle, right) = intervals.halves();
@@ -118,7 +119,8 @@ impl PagedDots {
     ///
     /// # Errors
     /// If the bytes are no encoded [`IntervalSet`]. Then nothing is added.
-    pub fn load_page(&mut self, (actor, start): PageId, page: &[u8]) -> Result<(), DecodeError> {
+    pub fn load_page(&mut self, id: PageId, page: &[u8]) -> Result<(), DecodeError> {
+        let (actor, start) = id;
         let intervals = IntervalSet::decode(page)?;
         let first = intervals.iter().next().map(|(first, _)| first);
         let is_in_place = first.is_some_and(|first| start == 0 || start == first)
@@ -150,7 +152,8 @@ impl PagedDots {
 
     /// A page, as an encoded [`IntervalSet`]. `None` if there is no such page.
     #[must_use]
-    pub fn page(&self, (actor, start): PageId) -> Option<&[u8]> {
+    pub fn page(&self, id: PageId) -> Option<&[u8]> {
+        let (actor, start) = id;
         Some(self.actors.get(&actor)?.get(&start)?)
     }
 

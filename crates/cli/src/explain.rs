@@ -14,7 +14,8 @@ use crate::output::{self, Format};
 /// # Errors
 /// The error of the request itself.
 pub(crate) fn report<T>(
-    (result, explanation): (Result<T, Error>, Option<Explanation>),
+    result: Result<T, Error>,
+    explanation: Option<Explanation>,
     format: Format,
     bucket: &str,
     key: &str,

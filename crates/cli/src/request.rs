@@ -60,7 +60,7 @@ impl KeyArgs {
             sloppy: self.sloppy,
             ..write.into_options(self.read.into_options(Options::default()))
         };
-        let explained = runtime::block_on(async {
+        let (result, explanation) = runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             let request = build(bucket, options, self.timeout.timeout);
             Ok(match self.explain {
@@ -74,7 +74,7 @@ impl KeyArgs {
                 false => (request.await, None),
             })
         })?;
-        explain::report(explained, format, &self.bucket, &self.key)
+        explain::report(result, explanation, format, &self.bucket, &self.key)
     }
 
     /// The error for a key without a value.

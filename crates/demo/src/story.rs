@@ -61,7 +61,7 @@ impl Story {
             workload::start(&self.shop, from, &self.clients[&from]);
             for to in from.others() {
                 let address = self.address(to);
-                workload::probe(&self.shop, (from, to), &self.clients[&from], address);
+                workload::probe(&self.shop, from, to, &self.clients[&from], address);
             }
         }
         self.view.watch(&self.shop);

@@ -13,7 +13,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard};
 use crate::http;
 use crate::record::{DataType, Key, Record, Value, WriteOutcome};
 use crate::regions::Region;
-use crate::samples::{Pair, Samples};
+use crate::samples::Samples;
 
 /// The pause between two operations of one kind in one region. The load is small because the demo
 /// shows behaviour and does not measure throughput.
@@ -227,7 +227,7 @@ async fn act(
 /// Measures once a second how long a write takes to reach another region. While the write has not
 /// appeared there, its age counts as the lag. `address` is that of the first node in the other
 /// region.
-pub(crate) fn probe(shop: &Arc<Shop>, (from, to): Pair, client: &Client, address: String) {
+pub(crate) fn probe(shop: &Arc<Shop>, from: Region, to: Region, client: &Client, address: String) {
     let node = to.nodes()[0];
     let (shop, client) = (Arc::clone(shop), client.clone());
     let key = Key::new(

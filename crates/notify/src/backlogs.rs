@@ -209,7 +209,7 @@ impl<W> Backlogs<W> {
                 }
                 let generations = poll.buckets.iter().map(|b| u64::from(generation_of(b)));
                 let notifications =
-                    self.notifications(&poll, at, (layout_version, generations.sum()));
+                    self.notifications(&poll, at, layout_version, generations.sum());
                 let items = notifications.items.iter().flat_map(|(_, items)| items);
                 bytes += items.map(Notification::bytes).sum::<usize>();
                 self.stats.gaps +=
@@ -370,7 +370,8 @@ impl<W> Backlogs<W> {
         &self,
         poll: &LongPoll,
         at: Duration,
-        (layout_version, generations): (u64, u64),
+        layout_version: u64,
+        generations: u64,
     ) -> Notifications {
         let start = self.start_of(poll);
         let since = at.saturating_sub(Duration::from_millis(poll.age_ms));

@@ -295,11 +295,11 @@ impl Watches {
             running.remove(name);
         }
         let client = self.next_client.fetch_add(1, Ordering::Relaxed);
-        let payer = || (client, Box::new(budget()) as Box<dyn Budget>);
+        let boxed = || Box::new(budget()) as Box<dyn Budget>;
         let running = running
             .entry(name.to_owned())
-            .and_modify(|running| lock(&running.shared.payers).extend([payer()]))
-            .or_insert_with(|| self.start(bucket, &target, payer()));
+            .and_modify(|running| lock(&running.shared.payers).extend([(client, boxed())]))
+            .or_insert_with(|| self.start(bucket, &target, client, boxed()));
         let shared = Arc::clone(&running.shared);
         Watch {
             watches: Arc::clone(self),
@@ -314,11 +314,17 @@ impl Watches {
     }
 
     /// Starts a watcher for its first client.
-    fn start(&self, bucket: &str, target: &Target, payer: (u64, Box<dyn Budget>)) -> Running {
+    fn start(
+        &self,
+        bucket: &str,
+        target: &Target,
+        client: u64,
+        budget: Box<dyn Budget>,
+    ) -> Running {
         let (bucket, target) = (bucket.to_owned(), target.clone());
         let shared = Arc::new(Shared {
             watcher: Mutex::new(Watcher::new(bucket.clone(), target.clone())),
-            payers: Mutex::new([payer].into()),
+            payers: Mutex::new([(client, budget)].into()),
             gate: tokio::sync::Mutex::default(),
             has_input: Notify::new(),
             progress: watch::Sender::new(None),

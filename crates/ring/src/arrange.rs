@@ -198,7 +198,7 @@ impl<'a> Arrangement<'a> {
 
     /// Returns the change of the sum of squared deviations if the member at place `i` of a list and
     /// the member at place `j` of the same or another list trade places.
-    fn swap_cost_change(&self, (a, i): (usize, usize), (b, j): (usize, usize)) -> i64 {
+    fn swap_cost_change(&self, a: usize, i: usize, b: usize, j: usize) -> i64 {
         if i < j {
             self.cost_change(b, i, j, 1) + self.cost_change(a, i, j, -1)
         } else {
@@ -206,7 +206,7 @@ impl<'a> Arrangement<'a> {
         }
     }
 
-    fn swap_counts(&mut self, (a, i): (usize, usize), (b, j): (usize, usize)) {
+    fn swap_counts(&mut self, a: usize, i: usize, b: usize, j: usize) {
         if i < j {
             self.count(b, i, j, 1);
             self.count(a, i, j, -1);
@@ -255,8 +255,7 @@ impl<'a> Arrangement<'a> {
             for i in 0..self.copies {
                 for j in i + 1..self.copies {
                     let (x, y) = (self.lists[p][i], self.lists[p][j]);
-                    if x.kept || y.kept || self.swap_cost_change((x.member, i), (y.member, j)) >= 0
-                    {
+                    if x.kept || y.kept || self.swap_cost_change(x.member, i, y.member, j) >= 0 {
                         continue;
                     }
                     let mut list = self.lists[p].clone();
@@ -265,7 +264,7 @@ impl<'a> Arrangement<'a> {
                     // member may return to this place, and a member may return only to its own
                     // place.
                     if self.is_valid(&list) {
-                        self.swap_counts((x.member, i), (y.member, j));
+                        self.swap_counts(x.member, i, y.member, j);
                         self.lists[p] = list;
                         improved = true;
                     }
@@ -293,7 +292,7 @@ impl<'a> Arrangement<'a> {
                         if q == p || self.lists[p][i].kept {
                             continue;
                         }
-                        improved |= self.give_back((p, i), (q, j)) || self.exchange((p, i), (q, j));
+                        improved |= self.give_back(p, i, q, j) || self.exchange(p, i, q, j);
                     }
                 }
             }
@@ -303,21 +302,21 @@ impl<'a> Arrangement<'a> {
 
     /// The member that took over the replica at `(p, i)` gives it back. It takes over the same
     /// node's replica at `(q, j)` instead.
-    fn give_back(&mut self, (p, i): (usize, usize), (q, j): (usize, usize)) -> bool {
+    fn give_back(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
         let (taken, other) = (self.lists[p][i], self.lists[q][j]);
         if !other.kept || taken.from != Some(other.member) || self.holds(q, taken.member) {
             return false;
         }
         let owner = other.member;
         let spread = self.changed[q] + 1 - self.changed[p];
-        let cost_change = self.swap_cost_change((taken.member, i), (owner, j));
+        let cost_change = self.swap_cost_change(taken.member, i, owner, j);
         if (spread, cost_change) >= (0, 0)
             || !self.is_valid_with(p, i, owner)
             || !self.is_valid_with(q, j, taken.member)
         {
             return false;
         }
-        self.swap_counts((taken.member, i), (owner, j));
+        self.swap_counts(taken.member, i, owner, j);
         self.lists[p][i] = Replica::kept(owner);
         self.lists[q][j] = Replica::taken(taken.member, Some(owner));
         self.changed[p] -= 1;
@@ -326,12 +325,12 @@ impl<'a> Arrangement<'a> {
     }
 
     /// Two newly assigned members in different lists trade places.
-    fn exchange(&mut self, (p, i): (usize, usize), (q, j): (usize, usize)) -> bool {
+    fn exchange(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
         let (x, y) = (self.lists[p][i], self.lists[q][j]);
         if y.kept
             || i == j
             || x.member == y.member
-            || self.swap_cost_change((x.member, i), (y.member, j)) >= 0
+            || self.swap_cost_change(x.member, i, y.member, j) >= 0
             || self.holds(p, y.member)
             || self.holds(q, x.member)
             || !self.is_valid_with(p, i, y.member)
@@ -339,7 +338,7 @@ impl<'a> Arrangement<'a> {
         {
             return false;
         }
-        self.swap_counts((x.member, i), (y.member, j));
+        self.swap_counts(x.member, i, y.member, j);
         self.lists[p][i].member = y.member;
         self.lists[q][j].member = x.member;
         true

@@ -63,7 +63,7 @@ impl Layout {
         spec.check()?;
         let nodes = spec::sorted_nodes(spec.nodes)?;
         let layout =
-            Layout::assign_replicas(1, cluster, (spec.partitions, spec.replicas), nodes, None);
+            Layout::assign_replicas(1, cluster, spec.partitions, spec.replicas, nodes, None);
         Ok(layout.with_level(spec.level))
     }
 
@@ -83,8 +83,15 @@ impl Layout {
     pub fn next(&self, nodes: Vec<NodeSpec>) -> Result<Layout, LayoutError> {
         let version = self.next_version()?;
         let nodes = spec::sorted_nodes(nodes)?;
-        let counts = (self.partitions, self.replicas);
-        let layout = Layout::assign_replicas(version, self.cluster, counts, nodes, Some(self));
+        let (partitions, replicas) = (self.partitions, self.replicas);
+        let layout = Layout::assign_replicas(
+            version,
+            self.cluster,
+            partitions,
+            replicas,
+            nodes,
+            Some(self),
+        );
         Ok(layout.with_level(self.level))
     }
 
@@ -111,7 +118,8 @@ impl Layout {
     fn assign_replicas(
         version: u64,
         cluster: ClusterId,
-        (partitions, replicas): (u16, u8),
+        partitions: u16,
+        replicas: u8,
         nodes: Vec<NodeSpec>,
         previous: Option<&Layout>,
     ) -> Layout {
@@ -123,8 +131,8 @@ impl Layout {
                 let lists = ring.lists();
                 lists.map(|list| list.iter().map(id).collect()).collect()
             });
-            let wanted = (usize::from(partitions), usize::from(replicas));
-            let lists = machines::assign(&nodes, &machines, wanted, &before);
+            let (partitions, replicas) = (usize::from(partitions), usize::from(replicas));
+            let lists = machines::assign(&nodes, &machines, partitions, replicas, &before);
             rings.push(Ring::new(region, &machines, &lists));
         }
         Layout {

@@ -40,7 +40,8 @@ pub(crate) fn by_region(nodes: &[NodeSpec]) -> BTreeMap<&str, Machines> {
 pub(crate) fn assign(
     nodes: &[NodeSpec],
     machines: &Machines,
-    (partitions, replicas): (usize, usize),
+    partitions: usize,
+    replicas: usize,
     previous: &[Vec<NodeId>],
 ) -> Vec<Vec<u16>> {
     let spec = |node: u16| &nodes[usize::from(node)];

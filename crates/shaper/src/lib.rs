@@ -323,7 +323,8 @@ type DelayedPacket = (Instant, u64, SocketAddr, Vec<u8>);
 fn add_client(
     shared: &Arc<Shared>,
     client: SocketAddr,
-    (node, address): (u16, SocketAddr),
+    node: u16,
+    address: SocketAddr,
     front: &Arc<UdpSocket>,
     rng: &mut ChaCha8Rng,
 ) -> io::Result<Route> {
@@ -406,9 +407,9 @@ fn forward(
         let Ok((length, from)) = entry.recv_from(&mut buffer) else {
             continue;
         };
-        if let Some(node) = node.filter(|_| !routes.contains_key(&from)) {
+        if let Some((node, address)) = node.filter(|_| !routes.contains_key(&from)) {
             // The packet is lost if no socket or thread is available.
-            let Ok(route) = add_client(shared, from, node, entry, rng) else {
+            let Ok(route) = add_client(shared, from, node, address, entry, rng) else {
                 shared.remove_route(from);
                 continue;
             };

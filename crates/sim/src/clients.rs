@@ -16,6 +16,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha12Rng;
 
 use crate::history::{Condition, Expire, Kind, Operation, Outcome};
+use crate::profile::Profile;
 use crate::sessions::Session;
 
 /// The bucket of all simulated keys.
@@ -99,7 +100,7 @@ const REGROUPS: f64 = 0.03;
 
 impl Mix {
     pub(crate) fn draw(
-        operations: (u32, u32),
+        profile: &Profile,
         seed: u64,
         layout: &Layout,
         rng: &mut ChaCha12Rng,
@@ -116,7 +117,7 @@ impl Mix {
         let mut mix = Mix {
             clients: rng.random_range(2..=6),
             keys: (0..keys).map(|i| format!("key-{i}")).collect(),
-            operations: rng.random_range(operations.0..=operations.1),
+            operations: rng.random_range(profile.operations.0..=profile.operations.1),
             think_us: rng.random_range(1_000..300_000),
             gets: rng.random_range(0.2..0.6),
             deletes: [0.0, 0.1, 0.4][rng.random_range(0..3)],
@@ -227,6 +228,12 @@ impl ReadContext {
     }
 }
 
+/// The number of replicas of each key, and the number of other nodes.
+pub(crate) struct Replicas {
+    pub(crate) n: usize,
+    pub(crate) fallbacks: usize,
+}
+
 /// One client.
 #[derive(Debug)]
 pub(crate) struct Client {
@@ -272,17 +279,17 @@ impl Client {
         }
     }
 
-    /// Begins the operation `id` at `node`. Returns its request. `n` is the number of replicas of
-    /// each key, and `fallbacks` is the number of other nodes.
+    /// Begins the operation `id` at `node`. Returns its request.
     pub(crate) fn begin(
         &mut self,
         id: u64,
         now: u64,
         node: usize,
-        (n, fallbacks): (usize, usize),
+        replicas: Replicas,
         mix: &Mix,
         rng: &mut ChaCha12Rng,
     ) -> (Header, Request) {
+        let Replicas { n, fallbacks } = replicas;
         let mut key = mix.keys.choose(rng).expect("a seed has keys").clone();
         let majority = n / 2 + 1;
         let quorum = if mix.is_local {

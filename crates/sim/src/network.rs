@@ -109,13 +109,13 @@ impl Network {
     }
 
     /// Node `a` has sent a request to `b`.
-    pub(crate) fn on_request(&mut self, now: u64, (a, b): (usize, usize), id: RequestId) {
+    pub(crate) fn on_request(&mut self, now: u64, a: usize, b: usize, id: RequestId) {
         let view = &mut self.views[a][b];
         (view.probed_until, view.awaited) = (now + PROBE_US, Some(id));
     }
 
     /// Node `a` has received an answer from `b`.
-    pub(crate) fn on_answer(&mut self, (a, b): (usize, usize), id: RequestId) {
+    pub(crate) fn on_answer(&mut self, a: usize, b: usize, id: RequestId) {
         let view = &mut self.views[a][b];
         if view.awaited == Some(id) {
             view.probed_until = 0;

@@ -336,7 +336,8 @@ impl Judged<'_> {
         removal: &Event,
         seen: Option<&Snapshot>,
         added: &Event,
-        (name, is_only): (&str, bool),
+        name: &str,
+        is_only: bool,
     ) -> bool {
         let before = |start: u64, strict: bool| {
             strict && !added.fragile && added.outcome == Outcome::Ok && added.end < start
@@ -389,7 +390,7 @@ impl Judged<'_> {
                 self.meets(removal)
                     && !may_show
                     && removal.end < self.seen.start
-                    && self.surely_removes(removal, seen, added, (name, is_only))
+                    && self.surely_removes(removal, seen, added, name, is_only)
             })
         });
         if gone {
@@ -493,6 +494,8 @@ impl Judged<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
     #[test]
@@ -505,13 +508,13 @@ mod tests {
         assert_eq!(increments(1 << 100), None);
     }
 
-    fn event(id: u64, effect: Effect, times: (u64, u64)) -> Event {
+    fn event(id: u64, effect: Effect, times: Range<u64>) -> Event {
         Event {
             id,
             object: "set-0".to_owned(),
             effect,
-            start: times.0,
-            end: times.1,
+            start: times.start,
+            end: times.end,
             outcome: Outcome::Ok,
             attempts: 1,
             strict: true,
@@ -520,14 +523,14 @@ mod tests {
         }
     }
 
-    fn add(id: u64, name: &str, times: (u64, u64)) -> Event {
+    fn add(id: u64, name: &str, times: Range<u64>) -> Event {
         event(id, Effect::Add(name.to_owned()), times)
     }
 
-    fn seen(names: &[(&str, u32)], times: (u64, u64)) -> Rc<Snapshot> {
+    fn seen(names: &[(&str, u32)], times: Range<u64>) -> Rc<Snapshot> {
         Rc::new(Snapshot {
-            start: times.0,
-            end: times.1,
+            start: times.start,
+            end: times.end,
             strict: true,
             session: None,
             shown: shown(names),
@@ -545,21 +548,21 @@ mod tests {
 
     #[test]
     fn an_added_element_is_there_once_unless_it_was_removed() {
-        let one = [add(0, "a", (0, 1))];
+        let one = [add(0, "a", 0..1)];
         assert_eq!(found(&one, &[("a", 1)]), Vec::<String>::new());
         assert!(found(&one, &[])[0].contains("nobody removed"));
         assert!(found(&one, &[("a", 2)])[0].contains("counts 2 times"));
         assert!(found(&one, &[("a", 1), ("b", 1)])[0].contains("nobody added"));
-        let remove = |seen| event(1, Effect::Remove(Some("a".to_owned()), seen), (4, 5));
-        let read = seen(&[("a", 1)], (2, 3));
-        let both = [add(0, "a", (0, 1)), remove(Some(read.clone()))];
+        let remove = |seen| event(1, Effect::Remove(Some("a".to_owned()), seen), 4..5);
+        let read = seen(&[("a", 1)], 2..3);
+        let both = [add(0, "a", 0..1), remove(Some(read.clone()))];
         assert_eq!(found(&both, &[]), Vec::<String>::new());
         assert!(found(&both, &[("a", 1)])[0].contains("was removed"));
         // Another client adds the element again. The removal has not seen that.
-        let again = [both[0].clone(), both[1].clone(), add(2, "a", (4, 6))];
+        let again = [both[0].clone(), both[1].clone(), add(2, "a", 4..6)];
         assert_eq!(found(&again, &[("a", 1)]), Vec::<String>::new());
         assert!(found(&again, &[])[0].contains("operation 2 added"));
-        let blind = [add(0, "a", (0, 1)), remove(None)];
+        let blind = [add(0, "a", 0..1), remove(None)];
         assert_eq!(found(&blind, &[]), Vec::<String>::new());
         assert!(!found(&blind, &[("a", 1)]).is_empty());
         let mut unknown = blind.clone();
@@ -570,8 +573,8 @@ mod tests {
 
     #[test]
     fn a_read_shows_all_earlier_elements() {
-        let read = |names: &[(&str, u32)]| event(1, Effect::Read(seen(names, (2, 3))), (2, 3));
-        let with = |names: &[(&str, u32)]| [add(0, "a", (0, 1)), add(2, "b", (4, 5)), read(names)];
+        let read = |names: &[(&str, u32)]| event(1, Effect::Read(seen(names, 2..3)), 2..3);
+        let with = |names: &[(&str, u32)]| [add(0, "a", 0..1), add(2, "b", 4..5), read(names)];
         let rest = [("a", 1), ("b", 1)];
         assert_eq!(found(&with(&[("a", 1)]), &rest), Vec::<String>::new());
         assert!(found(&with(&[]), &rest)[0].contains("read 1: a is missing"));
@@ -587,7 +590,7 @@ mod tests {
         let shown = |text: &str| [("lww-0".to_owned(), [(text.to_owned(), 1)].into())].into();
         let late = 10 * SKEW_US;
         let mut timing = Timing::default();
-        let mut both = [write(0, (0, 1)), write(1, (late, late + 1))];
+        let mut both = [write(0, 0..1), write(1, late..late + 1)];
         assert_eq!(judge(&both, &shown("w1"), timing), Vec::<String>::new());
         assert!(judge(&both, &shown("w0"), timing)[0].contains("wrote later"));
         assert!(judge(&both, &BTreeMap::new(), timing)[0].contains("no value is there"));
@@ -596,7 +599,7 @@ mod tests {
         assert!(judge(&both, &shown("w0"), timing)[0].contains("wrote later"));
         timing.late_us = late;
         assert_eq!(judge(&both, &shown("w0"), timing), Vec::<String>::new());
-        let near = [write(0, (0, 1)), write(1, (2, 3))];
+        let near = [write(0, 0..1), write(1, 2..3)];
         assert_eq!(judge(&near, &shown("w0"), timing), Vec::<String>::new());
     }
 }

@@ -48,7 +48,7 @@ pub(crate) async fn read(link: Arc<Link>, frames: mpsc::Sender<Large>, max: u32,
         while readers.try_join_next().is_some() {}
         let (link, frames, budget) = (link.clone(), frames.clone(), budget.clone());
         readers.spawn(async move {
-            match read_one(stream, max, (budget, total)).await {
+            match read_one(stream, max, budget, total).await {
                 // If this fails, the receiver was dropped, and the connection with it.
                 Ok(large) => drop(frames.send(large).await),
                 Err(Failure::Violation(violation)) => link.violated(violation),
@@ -64,7 +64,8 @@ pub(crate) async fn read(link: Arc<Link>, frames: mpsc::Sender<Large>, max: u32,
 async fn read_one(
     mut stream: RecvStream,
     max: u32,
-    (budget, total): (Arc<Semaphore>, u32),
+    budget: Arc<Semaphore>,
+    total: u32,
 ) -> Result<Large, Failure> {
     let announced = read_number(&mut stream).await?;
     if announced == 0 {

@@ -99,8 +99,10 @@ impl CertificateManager {
     /// opened with these credentials from these files.
     #[must_use]
     pub fn new(
-        (node, id): (String, NodeId),
-        (files, credentials): (Files, &Credentials),
+        node: String,
+        id: NodeId,
+        files: Files,
+        credentials: &Credentials,
         endpoint: Endpoint,
         signing: Option<Signing>,
     ) -> (Self, CertificateHandle) {

@@ -87,8 +87,10 @@ impl Cluster {
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let (endpoint, mut acceptor) = Endpoint::bind(any, &credentials, calm()).unwrap();
         let (manager, handle) = CertificateManager::new(
-            (format!("node-{id}"), NodeId(id)),
-            (files.clone(), &credentials),
+            format!("node-{id}"),
+            NodeId(id),
+            files.clone(),
+            &credentials,
             endpoint.clone(),
             signing,
         );

@@ -296,8 +296,8 @@ async fn store(
                 if values.is_empty() {
                     break LineOutcome::Expired;
                 }
-                let at = (&*entry.bucket, &*entry.key);
-                replace_values(&client, at, values, options, timeout.timeout).await
+                let (bucket, key) = (&*entry.bucket, &*entry.key);
+                replace_values(&client, bucket, key, values, options, timeout.timeout).await
             }
             LineContent::Properties(properties) => {
                 let properties: Vec<(String, String)> = properties.clone().into_iter().collect();
@@ -336,8 +336,8 @@ async fn store(
                 break LineOutcome::Expired;
             }
             LineContent::Crdt(stored) => {
-                let at = (&*entry.bucket, &*entry.key);
-                match change_crdt(&client, at, stored, options, timeout.timeout).await {
+                let (bucket, key) = (&*entry.bucket, &*entry.key);
+                match change_crdt(&client, bucket, key, stored, options, timeout.timeout).await {
                     Ok(changed) => changed,
                     Err(why) => break LineOutcome::Bad(why),
                 }

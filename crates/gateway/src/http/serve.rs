@@ -68,7 +68,12 @@ pub async fn serve<F>(
     // Each connection has a receiver.
     let (closes, closing) = watch::channel(false);
     let connect = |stream, client, place| {
-        let server = (&router, &limits, &tls, &closing);
+        let server = Server {
+            router: &router,
+            limits: &limits,
+            tls: &tls,
+            closing: &closing,
+        };
         connect(stream, client, place, server, open.watcher())
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
@@ -84,14 +89,28 @@ pub async fn serve<F>(
     }
 }
 
+/// What the connections of one listener share.
+struct Server<'a> {
+    router: &'a Router,
+    limits: &'a Limits,
+    tls: &'a Option<Arc<Tls>>,
+    closing: &'a watch::Receiver<bool>,
+}
+
 /// Serves a connection.
 fn connect(
     stream: TcpStream,
     client: Client,
     place: OpenConnection,
-    (router, limits, tls, closing): (&Router, &Limits, &Option<Arc<Tls>>, &watch::Receiver<bool>),
+    server: Server<'_>,
     watcher: Watcher,
 ) -> impl Future<Output = ()> + use<> {
+    let Server {
+        router,
+        limits,
+        tls,
+        closing,
+    } = server;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
     let (router, idle_max, tls) = (router.clone(), limits.idle_max, tls.clone());
     let (stats, closing) = (Arc::clone(&place.stats), closing.clone());

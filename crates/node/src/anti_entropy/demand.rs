@@ -154,7 +154,7 @@ impl AntiEntropy {
         cost: Repaired,
     ) {
         if cost.broken == 0 {
-            self.found_equal(cx, (exchange.vnode, exchange.peer), exchange.began);
+            self.found_equal(cx, exchange.vnode, exchange.peer, exchange.began);
             self.retry_soon(cx.now);
         }
         self.check_soon(cx.now);
@@ -189,7 +189,8 @@ impl AntiEntropy {
     pub(crate) fn found_equal(
         &mut self,
         cx: &mut NodeContext,
-        (vnode, peer): (VnodeId, NodeId),
+        vnode: VnodeId,
+        peer: NodeId,
         began: Time,
     ) {
         // Do not count the whole region as compared if this vnode is still to be compared with a

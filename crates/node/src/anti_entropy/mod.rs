@@ -36,7 +36,7 @@ use crate::anti_entropy::catch_up::CatchUp;
 use crate::anti_entropy::demand::Demand;
 use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::anti_entropy::roots::Roots;
-use crate::anti_entropy::routine::Routine;
+use crate::anti_entropy::routine::{Pair, Routine};
 use crate::context::NodeContext;
 use crate::context::jobs::round_robin;
 use crate::context::pending_requests::Purpose;
@@ -218,7 +218,7 @@ impl AntiEntropy {
     }
 
     /// Queues an interrupted exchange for a retry.
-    pub(crate) fn queue_retry(&mut self, now: Time, pair: (VnodeId, NodeId)) {
+    pub(crate) fn queue_retry(&mut self, now: Time, pair: Pair) {
         if self.retries.is_empty() {
             self.retry_at = now.after(AFTER_FAILURE);
         }
@@ -233,7 +233,7 @@ impl AntiEntropy {
 
     /// Schedules an exchange as soon as possible. `differs` says whether the roots are known to
     /// differ. If not, the exchange has another reason, and is not routine.
-    pub(crate) fn queue_exchange(&mut self, pair: (VnodeId, NodeId), differs: bool) {
+    pub(crate) fn queue_exchange(&mut self, pair: Pair, differs: bool) {
         if !differs {
             self.routine.remove(pair);
         }
@@ -341,7 +341,7 @@ impl AntiEntropy {
     }
 
     /// Schedules the comparison of one pair as soon as possible.
-    pub(crate) fn compare_pair_soon(&mut self, now: Time, pair: (VnodeId, NodeId)) {
+    pub(crate) fn compare_pair_soon(&mut self, now: Time, pair: Pair) {
         self.routine.remove(pair);
         self.roots.queue(pair);
         self.check_soon(now);
@@ -384,12 +384,8 @@ impl AntiEntropy {
         }
     }
 
-    fn begin_exchange(
-        &mut self,
-        cx: &mut NodeContext,
-        (vnode, peer): (VnodeId, NodeId),
-        demanded: bool,
-    ) {
+    fn begin_exchange(&mut self, cx: &mut NodeContext, pair: Pair, demanded: bool) {
+        let (vnode, peer) = pair;
         let differs = self.urgent.remove(&(vnode, peer));
         self.retries.remove(&(vnode, peer));
         let mut exchange = Exchange::new(vnode, peer, cx.now);

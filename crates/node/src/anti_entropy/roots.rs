@@ -12,6 +12,7 @@ use quorate_protocol::{MaintenanceReply, MaintenanceRequest, ROOTS_MAX, Repaired
 use quorate_ring::NodeId;
 
 use crate::anti_entropy::AntiEntropy;
+use crate::anti_entropy::routine::Pair;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
@@ -52,7 +53,7 @@ impl Roots {
     }
 
     /// Schedules one pair.
-    pub(crate) fn queue(&mut self, pair: (VnodeId, NodeId)) {
+    pub(crate) fn queue(&mut self, pair: Pair) {
         self.due.insert(pair);
     }
 
@@ -66,7 +67,8 @@ impl Roots {
     }
 
     /// Whether a pair is being compared, or will be as soon as possible.
-    pub(crate) fn contains(&self, pair @ (vnode, node): (VnodeId, NodeId)) -> bool {
+    pub(crate) fn contains(&self, pair: Pair) -> bool {
+        let (vnode, node) = pair;
         let under_way = self.under_way.get(&node);
         self.due.contains(&pair) || under_way.is_some_and(|of| of.vnodes.contains(&vnode))
     }
@@ -171,7 +173,7 @@ impl AntiEntropy {
                     exchanges: 1,
                     ..Repaired::default()
                 });
-                self.found_equal(cx, (*vnode, peer), comparison.began);
+                self.found_equal(cx, *vnode, peer, comparison.began);
                 cx.emit(Event::Exchanged);
             } else {
                 // If one side could not send its root, the exchange asks for it again.

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// hide a lasting difference.
 const COMPARISONS_MAX: u32 = 16;
 
-type Pair = (VnodeId, NodeId);
+pub(crate) type Pair = (VnodeId, NodeId);
 
 /// The routine pairs, from their first comparison until they are found equal.
 #[derive(Debug, Default)]

@@ -125,7 +125,8 @@ impl<'a> MachineRing<'a> {
     }
 
     /// One node of each machine with its zone: at this position, and then on alternating sides.
-    fn around(&self, (machine, index): Position) -> impl Iterator<Item = (&str, NodeId)> {
+    fn around(&self, position: Position) -> impl Iterator<Item = (&str, NodeId)> {
+        let (machine, index) = position;
         let count = self.0.len();
         (0..count).map(move |step| {
             let offset = [count - step / 2, step.div_ceil(2)][step % 2];

@@ -161,9 +161,9 @@ impl Ownerships {
         &mut self,
         cx: &mut NodeContext,
         from: NodeId,
-        ask: (RequestId, OwnershipId),
+        request: RequestId,
+        id: OwnershipId,
     ) {
-        let (request, id) = ask;
         if !cx.is_up(from) {
             self.unconnected.insert(from, cx.now);
         }

@@ -103,7 +103,8 @@ impl Coordinator {
         let (peers, limits) = (&cx.peers, &cx.config.limits);
         let mut relays = relay::choose(
             replicas,
-            (cx.config.me, policy.placement.region()),
+            cx.config.me,
+            policy.placement.region(),
             |node| peers.get(&node).is_some_and(|peer| peer.up),
             |node| cx.health.avoids(node) || peers[&node].stats.is_unresponsive(now, limits),
         );

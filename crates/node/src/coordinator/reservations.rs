@@ -112,10 +112,11 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         accepted: Accepted,
-        request: (Header, Request),
+        header: Header,
+        request: Request,
         target: &Target,
     ) {
-        let id = self.wait(cx, accepted, request, Stage::Reservation);
+        let id = self.wait(cx, accepted, header, request, Stage::Reservation);
         let held = self.reservations.get_mut(&group_of(target));
         held.expect("the request is blocked").waiting.push(id);
     }

@@ -48,7 +48,7 @@ impl Coordinator {
             return Ok(());
         }
         let accepted = self.admit(cx, reply_to, &header, &request)?;
-        self.route(cx, accepted, (header, request), Stage::Admission)
+        self.route(cx, accepted, header, request, Stage::Admission)
     }
 
     /// Answers a request that could not begin.
@@ -82,7 +82,7 @@ impl Coordinator {
             accepted.began = cx.now;
         }
         let reply_to = accepted.reply_to;
-        if let Err(refusal) = self.route(cx, accepted, (header, request), stage) {
+        if let Err(refusal) = self.route(cx, accepted, header, request, stage) {
             Self::refuse(cx, reply_to, refusal);
         }
     }
@@ -113,7 +113,8 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut accepted: Accepted,
-        (header, request): (Header, Request),
+        header: Header,
+        request: Request,
         passed: Stage,
     ) -> Result<(), Refusal> {
         let Some((bucket, key)) = request.target() else {
@@ -132,8 +133,8 @@ impl Coordinator {
             None => None,
         };
 
-        let sender = (accepted.reply_to, &header);
-        let is_replica = match destination(cx, sender, &request, routing, &target)? {
+        let reply_to = accepted.reply_to;
+        let is_replica = match destination(cx, reply_to, &header, &request, routing, &target)? {
             Destination::Replica => true,
             Destination::Fallback => false,
             Destination::Forward(candidates) => {
@@ -148,13 +149,13 @@ impl Coordinator {
         if matches!(passed, Stage::Admission | Stage::Forwarding)
             && let Some(wait) = wait_for_disk(cx, &target, &request)
         {
-            return self.park_write(cx, accepted, (header, request), wait);
+            return self.park_write(cx, accepted, header, request, wait);
         }
         if !is_replica {
             cx.emit(Event::FallbackCoordinated);
         }
         let Some(exclusive) = exclusive.filter(|_| is_replica) else {
-            return self.coordinate(cx, accepted, target, session, (request, operations));
+            return self.coordinate(cx, accepted, target, session, request, operations);
         };
 
         let ownership = request.is_write().then(|| ownership_of(&target));
@@ -163,18 +164,18 @@ impl Coordinator {
             && !self.ownerships.may_begin_at_once(ownership)
         {
             check_may_own(cx, &target, exclusive)?;
-            self.wait(cx, accepted, (header, request), Stage::Ownership(ownership));
+            self.wait(cx, accepted, header, request, Stage::Ownership(ownership));
             return Ok(());
         }
 
         let access = self.reserve(cx, &target, &request, accepted.deadline);
         if access == Access::Blocked {
-            self.wait_for_reservation(cx, accepted, (header, request), &target);
+            self.wait_for_reservation(cx, accepted, header, request, &target);
             return Ok(());
         }
 
         accepted.ownership = ownership;
-        let begun = self.coordinate(cx, accepted, target, session, (request, operations));
+        let begun = self.coordinate(cx, accepted, target, session, request, operations);
         if let Access::Releases(reservation) = access {
             self.end_reservation(cx, reservation);
         }
@@ -218,9 +219,9 @@ impl Coordinator {
         mut accepted: Accepted,
         target: Target,
         session: Option<Arc<Session>>,
-        decoded: (Request, Decoded),
+        request: Request,
+        operations: Decoded,
     ) -> Result<(), Refusal> {
-        let (request, operations) = decoded;
         let explains = request.explains();
         if explains {
             let mut log = ExplainLog::of_request(cx, accepted.began, &target, &request);
@@ -239,7 +240,7 @@ impl Coordinator {
                 })
             }
             Request::Write(write) => {
-                self.begin_write(cx, accepted, target, session, (write, operations))
+                self.begin_write(cx, accepted, target, session, write, operations)
             }
             other => unreachable!("{} is not about a key", other.name()),
         };
@@ -259,7 +260,8 @@ impl Coordinator {
 /// Chooses the coordinator of a request for a key.
 fn destination(
     cx: &NodeContext,
-    (reply_to, header): (ReplyTo, &Header),
+    reply_to: ReplyTo,
+    header: &Header,
     request: &Request,
     routing: Routing,
     target: &Target,

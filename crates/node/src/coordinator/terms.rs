@@ -101,7 +101,8 @@ impl<'a> Terms<'a> {
         &self,
         replicas: &[ReplicaNode],
         name: &str,
-        (asked, default): (Option<Quorum>, Quorum),
+        asked: Option<Quorum>,
+        default: Quorum,
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let quorum = quorum(replicas, asked, default);
@@ -122,11 +123,12 @@ impl<'a> Terms<'a> {
     fn reading(
         &self,
         name: &str,
-        asked: (Option<Quorum>, Quorum),
+        asked: Option<Quorum>,
+        default: Quorum,
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let replicas = self.placement.readers_with_dead(self.partition);
-        self.one(replicas, name, asked, may_be_zero)
+        self.one(replicas, name, asked, default, may_be_zero)
     }
 
     /// The quorum for a parameter of a write. It consists of one quorum in each live layout that
@@ -134,13 +136,14 @@ impl<'a> Terms<'a> {
     fn writing(
         &self,
         name: &str,
-        asked: (Option<Quorum>, Quorum),
+        asked: Option<Quorum>,
+        default: Quorum,
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let mut all = QuorumSpec::default();
         let layouts = self.placement.writers(self.partition);
         for replicas in layouts.filter(|replicas| !replicas.is_empty()) {
-            all = all.and(self.one(replicas, name, asked, may_be_zero)?);
+            all = all.and(self.one(replicas, name, asked, default, may_be_zero)?);
         }
         Ok(all)
     }
@@ -160,8 +163,8 @@ impl<'a> Terms<'a> {
         asked
             .filter_map(|(_, writes, name, asked, default)| {
                 let needed = match writes {
-                    true => self.writing(name, (asked, default), true).ok()?,
-                    false => self.reading(name, (asked, default), true).ok()?,
+                    true => self.writing(name, asked, default, true).ok()?,
+                    false => self.reading(name, asked, default, true).ok()?,
                 };
                 let replicas = self.placement.readers_with_dead(self.partition);
                 needed.words(name, quorum(replicas, asked, default), replicas)
@@ -172,8 +175,8 @@ impl<'a> Terms<'a> {
     /// The quorums and options of a read.
     pub(crate) fn read(&self) -> Result<ReadTerms, Refusal> {
         Ok(ReadTerms {
-            r: self.reading("r", (self.options.r, self.defaults.r), false)?,
-            pr: self.reading("pr", (self.options.pr, self.defaults.pr), true)?,
+            r: self.reading("r", self.options.r, self.defaults.r, false)?,
+            pr: self.reading("pr", self.options.pr, self.defaults.pr, true)?,
             sloppy: self.sloppy(),
             options: *self.options,
             session: self.session.cloned(),
@@ -191,9 +194,9 @@ impl<'a> Terms<'a> {
 
     /// The quorums and options of a write.
     pub(crate) fn write(&self) -> Result<WriteTerms, Refusal> {
-        let w = self.writing("w", (self.options.w, self.defaults.w), false)?;
-        let pw = self.writing("pw", (self.options.pw, self.defaults.pw), true)?;
-        let dw = self.writing("dw", (self.options.dw, self.defaults.dw), true)?;
+        let w = self.writing("w", self.options.w, self.defaults.w, false)?;
+        let pw = self.writing("pw", self.options.pw, self.defaults.pw, true)?;
+        let dw = self.writing("dw", self.options.dw, self.defaults.dw, true)?;
         Ok(WriteTerms {
             w,
             pw,

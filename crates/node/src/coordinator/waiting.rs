@@ -77,7 +77,8 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut accepted: Accepted,
-        (header, request): (Header, Request),
+        header: Header,
+        request: Request,
         stage: Stage,
     ) -> RequestId {
         let waiting = Waiting {
@@ -95,13 +96,14 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         accepted: Accepted,
-        (header, request): (Header, Request),
+        header: Header,
+        request: Request,
         wait: Wait,
     ) -> Result<(), Refusal> {
         cx.check_room_to_park()
             .inspect_err(|_| cx.emit(Event::ParkedRefused))?;
         let (bytes, deadline) = (request.bytes(), accepted.deadline);
-        let id = self.wait(cx, accepted, (header, request), Stage::Prefetch);
+        let id = self.wait(cx, accepted, header, request, Stage::Prefetch);
         cx.park(Work::Write(id), wait, bytes, deadline);
         Ok(())
     }

@@ -44,7 +44,7 @@ impl Node {
                 self.cx.send(from, Message::Reply(id, status));
             }
             Message::Replica(id, header, request) => {
-                self.on_peer_request((from, id), (header, request), Arrival::New);
+                self.on_peer_request(from, id, header, request, Arrival::New);
             }
             Message::Reply(id, reply) => {
                 if let Some(peer) = self.cx.peers.get_mut(&from) {
@@ -66,8 +66,10 @@ impl Node {
     /// Checks a request of another node to this node as a replica, and carries it out.
     pub(crate) fn on_peer_request(
         &mut self,
-        (from, id): (NodeId, RequestId),
-        (header, request): (Header, ReplicaRequest),
+        from: NodeId,
+        id: RequestId,
+        header: Header,
+        request: ReplicaRequest,
         arrival: Arrival,
     ) {
         // The node may have heard of a new level while the request was parked.
@@ -115,7 +117,7 @@ impl Node {
                 .coordinator
                 .on_scan(&mut self.cx, Waiter::Peer(from, id), deadline, scan);
         }
-        self.serve_or_park(Waiter::Peer(from, id), (header, request), arrival);
+        self.serve_or_park(Waiter::Peer(from, id), header, request, arrival);
     }
 
     /// Like [`Node::on_peer_request`], for a request of this node to itself.
@@ -136,7 +138,7 @@ impl Node {
             layout_version: version,
             ..Header::default()
         };
-        self.serve_or_park(Waiter::Own(id), (header, request), arrival);
+        self.serve_or_park(Waiter::Own(id), header, request, arrival);
     }
 
     /// Handles the parked requests whose bucket generations are known now.
@@ -219,7 +221,7 @@ impl Node {
                 if let Waiter::Peer(from, id) = waiter {
                     self.coordinator
                         .ownerships
-                        .on_asked(&mut self.cx, from, (id, ownership));
+                        .on_asked(&mut self.cx, from, id, ownership);
                 }
             }
             ReplicaRequest::Stopping => {

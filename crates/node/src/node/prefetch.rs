@@ -35,7 +35,8 @@ impl Node {
     pub(crate) fn serve_or_park(
         &mut self,
         waiter: Waiter,
-        (header, request): (Header, ReplicaRequest),
+        header: Header,
+        request: ReplicaRequest,
         arrival: Arrival,
     ) {
         if arrival == Arrival::New
@@ -174,7 +175,8 @@ impl Node {
                 (Work::Write(_), None) => self.cx.emit(Event::ParkedRefused),
                 (Work::Replica(waiter, asked), None) => self.refuse_parked(waiter, &asked.1),
                 (Work::Replica(waiter, asked), Some(waited)) => {
-                    self.resume_request(waiter, *asked, waited)
+                    let (header, request) = *asked;
+                    self.resume_request(waiter, header, request, waited)
                 }
             }
             // A write reaches the replica as a message, which must come before the next request.
@@ -186,12 +188,13 @@ impl Node {
     pub(super) fn resume_request(
         &mut self,
         waiter: Waiter,
-        (header, request): (Header, ReplicaRequest),
+        header: Header,
+        request: ReplicaRequest,
         waited: Duration,
     ) {
         let id = match waiter {
             Waiter::Peer(from, id) => {
-                return self.on_peer_request((from, id), (header, request), Arrival::Resumed);
+                return self.on_peer_request(from, id, header, request, Arrival::Resumed);
             }
             Waiter::Own(id) => id,
         };

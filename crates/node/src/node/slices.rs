@@ -84,7 +84,8 @@ impl Node {
             }
             Job::Tombstones(_, asked) => {
                 let waiter = queued.waiter.expect("a node has asked");
-                return self.resume_request(waiter, (**asked).clone(), Duration::ZERO);
+                let (header, request) = (**asked).clone();
+                return self.resume_request(waiter, header, request, Duration::ZERO);
             }
             Job::Scrub => {
                 let pruner = &mut self.pruner;

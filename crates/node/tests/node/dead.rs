@@ -5,8 +5,8 @@ use quorate_ring::NodeId;
 
 use crate::harness::*;
 
-fn all_know(c: &Cluster, nodes: &[usize], what: (u64, Option<u64>)) -> bool {
-    nodes.iter().all(|at| c.versions(*at) == what)
+fn all_know(c: &Cluster, nodes: &[usize], current: u64, next: Option<u64>) -> bool {
+    nodes.iter().all(|at| c.versions(*at) == (current, next))
 }
 
 fn add(c: &mut Cluster, at: usize, key: &str, value: &str) {
@@ -32,10 +32,10 @@ fn a_leaving_node_dies_during_the_layout_change() {
     c.apply(rest[0], layout_of(2, rest.clone(), &[]));
     c.disconnect(leaver);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &rest, (1, Some(2))), "it waits");
+    assert!(all_know(&c, &rest, 1, Some(2)), "it waits");
     c.apply(rest[1], layout_of(3, rest.clone(), &[leaver]));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &rest, (3, None)));
+    assert!(all_know(&c, &rest, 3, None));
     assert_eq!(shown(&mut c, &rest, KEY), ["v"]);
 
     // The dead node returns. It learns of the new layout and deletes its data.
@@ -62,7 +62,7 @@ fn new_replicas_lose_state_during_a_handover_beside_a_dead_node() {
             Some(MaintenanceRequest::ConfirmTombstones(_))
         )
     });
-    assert!(all_know(&c, &new, (1, Some(2))), "the handover waits");
+    assert!(all_know(&c, &new, 1, Some(2)), "the handover waits");
     c.wire.clear();
     for node in [2, 3] {
         c.restart_unclean(node);
@@ -74,7 +74,7 @@ fn new_replicas_lose_state_during_a_handover_beside_a_dead_node() {
         }
     }
     c.run_for(30 * SECOND);
-    assert!(all_know(&c, &new, (2, None)));
+    assert!(all_know(&c, &new, 2, None));
     assert_eq!(shown(&mut c, &new, KEY), ["new"]);
 }
 
@@ -92,10 +92,10 @@ fn a_joining_node_dies_during_the_layout_change_and_returns() {
     c.run_without(SECOND, is_exchange);
     c.disconnect(3);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &others, (1, Some(2))), "it waits");
+    assert!(all_know(&c, &others, 1, Some(2)), "it waits");
     c.apply(1, layout_of(3, others, &[3]));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &others, (3, None)));
+    assert!(all_know(&c, &others, 3, None));
     for key in &keys {
         add(&mut c, 2, key, "w");
         assert_eq!(shown(&mut c, &others, key), ["v", "w"]);
@@ -107,7 +107,7 @@ fn a_joining_node_dies_during_the_layout_change_and_returns() {
     assert!(keys.iter().all(|key| c.has_nothing(3, key)));
     c.apply(2, layout_of(4, all, &[]));
     c.run_for(30 * SECOND);
-    assert!(all_know(&c, &all, (4, None)));
+    assert!(all_know(&c, &all, 4, None));
     for key in &keys {
         assert_eq!(shown(&mut c, &all, key), ["v", "w"]);
         let is_replica = !c.has_nothing(3, key);
@@ -131,14 +131,14 @@ fn a_layout_change_replaces_the_one_in_progress() {
     }
     c.apply(3, layout_of(3, [0, 1, 5, 6], &[]));
     let all: Vec<usize> = (0..7).collect();
-    assert!(all_know(&c, &all, (1, Some(3))));
+    assert!(all_know(&c, &all, 1, Some(3)));
     for key in &keys {
         assert_eq!(shown(&mut c, &all, key), ["v", "w"]);
         add(&mut c, 4, key, "x");
         assert_eq!(shown(&mut c, &all, key), ["v", "w", "x"]);
     }
     c.run_for(30 * SECOND);
-    assert!(all_know(&c, &all, (3, None)));
+    assert!(all_know(&c, &all, 3, None));
     for key in &keys {
         assert!([2, 3, 4].iter().all(|at| c.has_nothing(*at, key)));
         assert_eq!(shown(&mut c, &all, key), ["v", "w", "x"]);
@@ -157,9 +157,9 @@ fn a_reverted_layout_change_waits_for_data_of_the_new_nodes() {
     c.apply(0, layout_of(3, old, &[]));
     let is_across = |e: &Envelope| is_exchange(e) && old.contains(&e.from) != old.contains(&e.to);
     c.run_without(10 * SECOND, is_across);
-    assert!(all_know(&c, &old, (1, Some(3))));
+    assert!(all_know(&c, &old, 1, Some(3)));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &old, (3, None)));
+    assert!(all_know(&c, &old, 3, None));
     assert_eq!(shown(&mut c, &old, KEY), ["v"]);
 }
 
@@ -187,7 +187,7 @@ fn a_staying_node_dies_after_all_others_have_bootstrapped() {
     c.disconnect(one);
     c.apply(others[2], layout_of(3, others.clone(), &[one]));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &others, (3, None)));
+    assert!(all_know(&c, &others, 3, None));
     assert_eq!(shown(&mut c, &others, KEY), ["v"]);
     c.reconnect(one);
     c.run_for(30 * SECOND);
@@ -221,7 +221,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
         assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
         assert_says(&told, why);
     }
-    assert!(all_know(&c, &[asked], (1, Some(2))));
+    assert!(all_know(&c, &[asked], 1, Some(2)));
 }
 
 /// All nodes of the new layout are lost. The old nodes hold all data until the change is complete.
@@ -242,7 +242,7 @@ fn all_new_nodes_die_during_the_layout_change() {
     add(&mut c, 1, KEY, "w");
     assert_eq!(shown(&mut c, &old, KEY), ["v", "w"]);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &old, (3, None)));
+    assert!(all_know(&c, &old, 3, None));
     assert_eq!(shown(&mut c, &old, KEY), ["v", "w"]);
 }
 
@@ -271,7 +271,7 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
     assert_eq!(shown(&mut c, &[0], "new"), ["w"]);
     c.run_for(20 * SECOND);
     let all = [0, 3, 4];
-    assert!(all_know(&c, &all, (2, None)));
+    assert!(all_know(&c, &all, 2, None));
     assert_eq!(shown(&mut c, &all, KEY), ["v"]);
     assert_eq!(shown(&mut c, &all, "new"), ["w"]);
 
@@ -295,12 +295,12 @@ fn a_partition_without_living_replicas_starts_empty() {
     c.apply(rest[0], layout_of(2, rest.clone(), &dead).accepting_loss());
     // This also works before the other nodes are bootstrapped.
     c.run_without(SECOND, is_exchange);
-    assert!(all_know(&c, &rest, (1, Some(2))));
+    assert!(all_know(&c, &rest, 1, Some(2)));
     assert_eq!(shown(&mut c, &rest, KEY), [""; 0]);
     add(&mut c, rest[1], KEY, "w");
     assert_eq!(shown(&mut c, &rest, KEY), ["w"]);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &rest, (2, None)));
+    assert!(all_know(&c, &rest, 2, None));
     assert_eq!(shown(&mut c, &rest, KEY), ["w"]);
 }
 

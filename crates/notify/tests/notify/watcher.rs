@@ -115,7 +115,7 @@ impl Watched {
         Some((ticket, self.store.answer(&header, &request)))
     }
 
-    fn deliver(&mut self, (ticket, answer): (Ticket, Answer)) -> Result<(), WatchError> {
+    fn deliver(&mut self, ticket: Ticket, answer: Answer) -> Result<(), WatchError> {
         let clock_ms = self.now.as_millis() as u64;
         self.watcher.on_answer(self.now, clock_ms, ticket, answer)
     }
@@ -124,8 +124,8 @@ impl Watched {
         let end = self.now + Duration::from_millis(ms);
         while let Some(at) = self.watcher.wake_at().filter(|at| *at <= end) {
             self.now = self.now.max(at);
-            while let Some(answered) = self.send() {
-                self.deliver(answered)?;
+            while let Some((ticket, answer)) = self.send() {
+                self.deliver(ticket, answer)?;
             }
         }
         self.now = end;
@@ -177,10 +177,10 @@ fn a_client_gets_the_present_values_and_then_the_changes() {
 fn a_notification_during_a_read_causes_exactly_one_more_read() {
     let mut watched = Watched::ready(key(), &[("k", 1)]);
     watched.watcher.notify(watched.now, "k");
-    let early = watched.send().unwrap();
+    let (ticket, early) = watched.send().unwrap();
     (2..100).for_each(|number| watched.write("k", Some(number)));
     assert!(watched.send().is_none());
-    watched.deliver(early).unwrap();
+    watched.deliver(ticket, early).unwrap();
     assert_eq!(watched.events_within(0), ["k=99"]);
     assert_eq!(watched.store.requests, 2);
 }
@@ -205,9 +205,9 @@ fn a_key_is_read_again_if_the_read_misses_what_the_listing_has_found() {
     let mut watched = Watched::ready(prefix(), &[("k", 1)]);
     watched.set("k", Some(2));
     watched.watcher.on_gap(watched.now);
-    let listing = watched.send().unwrap();
+    let (ticket, listing) = watched.send().unwrap();
     watched.set("k", Some(1));
-    watched.deliver(listing).unwrap();
+    watched.deliver(ticket, listing).unwrap();
     assert!(watched.events_within(0).is_empty());
     watched.set("k", Some(2));
     assert_eq!(watched.events_within(5_000), ["k=2"]);
@@ -365,8 +365,8 @@ fn a_failed_request_never_shows_a_key_as_absent() {
         // Even a check that lacks the key only causes reads.
         watched.set("k", None);
         watched.watcher.on_gap(watched.now);
-        let check = watched.send().unwrap();
-        watched.deliver(check).unwrap();
+        let (ticket, check) = watched.send().unwrap();
+        watched.deliver(ticket, check).unwrap();
         watched.store.is_down = true;
         assert!(watched.events_within(100_000).is_empty());
     }

@@ -181,11 +181,9 @@ impl CommandReader {
         received: &mut &[u8],
         limits: &Limits,
     ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
-        let too_long = (
-            limits.bytes_max.min(LINE_BYTES_MAX),
-            ProtocolError::LongLine,
-        );
-        self.take_line(received, too_long, |line| match inline::split(line) {
+        let max = limits.bytes_max.min(LINE_BYTES_MAX);
+        let too_long = ProtocolError::LongLine;
+        self.take_line(received, max, too_long, |line| match inline::split(line) {
             None => Err(ProtocolError::Quotes),
             Some(argv) if argv.len() > limits.arguments_max => Err(ProtocolError::LongLine),
             Some(argv) => Ok(argv),
@@ -198,8 +196,8 @@ impl CommandReader {
         received: &mut &[u8],
         invalid: ProtocolError,
     ) -> Result<Option<i64>, ProtocolError> {
-        let too_long = (NUMBER_BYTES_MAX, ProtocolError::LongNumber);
-        self.take_line(received, too_long, |line| {
+        let too_long = ProtocolError::LongNumber;
+        self.take_line(received, NUMBER_BYTES_MAX, too_long, |line| {
             let text = std::str::from_utf8(&line[1..]).ok();
             text.and_then(|text| text.parse().ok()).ok_or(invalid)
         })
@@ -209,7 +207,8 @@ impl CommandReader {
     fn take_line<T>(
         &mut self,
         received: &mut &[u8],
-        (max, too_long): (usize, ProtocolError),
+        max: usize,
+        too_long: ProtocolError,
         parse: impl FnOnce(&[u8]) -> Result<T, ProtocolError>,
     ) -> Result<Option<T>, ProtocolError> {
         let room = max.saturating_sub(self.unfinished.len());

@@ -72,7 +72,8 @@ fn keep(
     mut command: Command,
     started: oneshot::Sender<Started>,
     alive: &mpsc::Receiver<()>,
-    (period, end_idle): (Duration, impl Fn()),
+    period: Duration,
+    end_idle: impl Fn(),
 ) -> Option<ExitStatus> {
     let mut child = match command.spawn() {
         Ok(child) => child,
@@ -109,8 +110,9 @@ impl Process {
         let (tell_started, started) = oneshot::channel();
         let (tell_ended, ended) = oneshot::channel();
         let (alive, is_alive) = mpsc::channel();
-        let idle = (settings.idle_max, end_idle);
-        let keeper = move || tell_ended.send(keep(command, tell_started, &is_alive, idle));
+        let period = settings.idle_max;
+        let keeper =
+            move || tell_ended.send(keep(command, tell_started, &is_alive, period, end_idle));
         let thread = thread::Builder::new().name("script-keeper".to_owned());
         thread.spawn(keeper).map_err(cannot)?;
         let started = started.await.map_err(io::Error::other).map_err(cannot)?;

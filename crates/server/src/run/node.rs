@@ -239,8 +239,7 @@ fn run(
     loop {
         let ended = check(&config, checked.take()).and_then(|now| {
             let now: &Checked = checked.insert(now);
-            let channels = (report, &mut started);
-            let once = || run_once(now, &events, &mut queue, channels, backoff);
+            let once = || run_once(now, &events, &mut queue, report, &mut started, backoff);
             catch_unwind(AssertUnwindSafe(once)).unwrap_or_else(|panic| {
                 let error = StartError::Panic(panic_message(&*panic));
                 tracing::error!(node = now.config.name, "{error}");
@@ -318,7 +317,8 @@ fn run_once(
     checked: &Checked,
     events: &Events,
     queue: &mut UnboundedReceiver<Event>,
-    (report, started): (&StartReporter, &mut Option<Addresses>),
+    report: &StartReporter,
+    started: &mut Option<Addresses>,
     backoff: ReopenBackoff,
 ) -> Result<bool, StartError> {
     let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());
@@ -532,8 +532,10 @@ async fn serve(
         key: checked.config.key.clone(),
     };
     let (certificate_manager, certificates) = CertificateManager::new(
-        (own.name.clone(), own.id),
-        (files, &checked.credentials),
+        own.name.clone(),
+        own.id,
+        files,
+        &checked.credentials,
         endpoint.clone(),
         checked.signing.clone(),
     );

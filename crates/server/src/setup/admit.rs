@@ -97,7 +97,7 @@ pub fn admit_machine(
     let ca = dir.join("ca");
     let mut nodes = recorded(&ca)?;
     files.settings = settings_of(&dir, &nodes)?;
-    let name = free_name(&dir, &nodes, options.machine.as_deref(), ("machine", 1))?;
+    let name = free_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
     let known = nodes.len();
     for offset in 0..count.get() {
         let no_room =
@@ -136,7 +136,8 @@ fn free_name(
     dir: &Path,
     nodes: &[NodeSpec],
     wanted: Option<&str>,
-    (prefix, first): (&str, u64),
+    prefix: &str,
+    first: u64,
 ) -> Result<String, InitError> {
     let is_taken = |name: &str| {
         let exists = |suffix: &str| {
@@ -166,7 +167,7 @@ fn free_name(
 
 fn plan(dir: &Path, options: &AdmitOptions, nodes: &[NodeSpec]) -> Result<NodeSpec, InitError> {
     let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
-    let name = free_name(dir, nodes, options.name.as_deref(), ("node", id))?;
+    let name = free_name(dir, nodes, options.name.as_deref(), "node", id)?;
     let port_of = |node: &NodeSpec| node.quic.rsplit_once(':')?.1.parse::<u16>().ok();
     let greatest = nodes.iter().filter_map(port_of).max().unwrap_or(7400);
     let port = options.port.or(greatest.checked_add(1)).ok_or_else(|| {

@@ -1,6 +1,8 @@
+use std::ops::Range;
+
 use super::*;
 
-fn op(id: u64, kind: Kind, seen: Option<&[u64]>, times: (u64, u64)) -> Operation {
+fn op(id: u64, kind: Kind, seen: Option<&[u64]>, times: Range<u64>) -> Operation {
     Operation {
         id,
         process: 0,
@@ -19,8 +21,8 @@ fn op(id: u64, kind: Kind, seen: Option<&[u64]>, times: (u64, u64)) -> Operation
         copy_lost: None,
         region: None,
         strict: (2, 2),
-        start: times.0,
-        end: times.1,
+        start: times.start,
+        end: times.end,
         outcome: Outcome::Ok,
         node: 0,
     }
@@ -48,15 +50,15 @@ fn found(history: &[Operation], at_rest: &[u64]) -> Vec<String> {
 
 #[test]
 fn a_lost_put_is_found() {
-    let history = [op(0, Kind::Put, None, (0, 1))];
+    let history = [op(0, Kind::Put, None, 0..1)];
     assert_eq!(found(&history, &[0]), Vec::<String>::new());
     assert!(found(&history, &[])[0].contains("is lost"));
 }
 
 #[test]
 fn a_put_may_be_replaced_by_one_with_an_unknown_outcome() {
-    let second = unknown(op(1, Kind::Put, Some(&[0]), (2, 3)));
-    let history = [op(0, Kind::Put, None, (0, 1)), second];
+    let second = unknown(op(1, Kind::Put, Some(&[0]), 2..3));
+    let history = [op(0, Kind::Put, None, 0..1), second];
     assert_eq!(found(&history, &[1]), Vec::<String>::new());
     assert_eq!(found(&history, &[0]), Vec::<String>::new());
     assert!(found(&history, &[])[0].contains("put 0 was acknowledged and is lost"));
@@ -67,28 +69,28 @@ fn a_put_may_be_replaced_by_one_with_an_unknown_outcome() {
 fn an_expired_value_must_disappear_within_the_clock_skew() {
     let ending = || Operation {
         ends: Some((10, 20)),
-        ..op(0, Kind::Put, None, (0, 1))
+        ..op(0, Kind::Put, None, 0..1)
     };
     let get = |values: &[u64], times| op(9, Kind::Get(values.to_vec()), None, times);
     let rest = |history: &[Operation]| found(history, &[]);
     assert_eq!(rest(&[ending()]), Vec::<String>::new());
     assert!(found(&[ending()], &[0])[0].contains("has expired"));
-    assert!(rest(&[ending(), get(&[], (8, 9))])[0].contains("acknowledged before"));
-    assert_eq!(rest(&[ending(), get(&[], (8, 10))]), Vec::<String>::new());
-    assert_eq!(rest(&[ending(), get(&[0], (20, 21))]), Vec::<String>::new());
-    assert!(rest(&[ending(), get(&[0], (21, 22))])[0].contains("expired before it began"));
+    assert!(rest(&[ending(), get(&[], 8..9)])[0].contains("acknowledged before"));
+    assert_eq!(rest(&[ending(), get(&[], 8..10)]), Vec::<String>::new());
+    assert_eq!(rest(&[ending(), get(&[0], 20..21)]), Vec::<String>::new());
+    assert!(rest(&[ending(), get(&[0], 21..22)])[0].contains("expired before it began"));
     // What the expired value replaced stays replaced.
     let over = Operation {
         seen: Some(vec![1]),
         ..ending()
     };
-    let first = || op(1, Kind::Put, None, (0, 0));
+    let first = || op(1, Kind::Put, None, 0..0);
     assert_eq!(rest(&[over.clone(), first()]), Vec::<String>::new());
     assert!(!found(&[over, first()], &[1]).is_empty());
     // A conditional put may find the key absent, and need not have removed the expired value.
-    let create = || on(Condition::Absent, op(2, Kind::Put, None, (11, 12)));
+    let create = || on(Condition::Absent, op(2, Kind::Put, None, 11..12));
     assert_eq!(found(&[ending(), create()], &[2]), Vec::<String>::new());
-    let early = on(Condition::Absent, op(2, Kind::Put, None, (8, 9)));
+    let early = on(Condition::Absent, op(2, Kind::Put, None, 8..9));
     assert!(found(&[ending(), early], &[2])[0].contains("is all there is"));
 }
 
@@ -96,24 +98,24 @@ fn an_expired_value_must_disappear_within_the_clock_skew() {
 fn a_listing_must_show_exactly_the_acknowledged_keys() {
     let listing = |keys: &[&str], r| {
         let keys = keys.iter().map(|k| (*k).to_owned()).collect();
-        let mut list = op(9, Kind::List(keys), None, (6, 7));
+        let mut list = op(9, Kind::List(keys), None, 6..7);
         list.key.clear();
         list.strict.1 = r;
         list
     };
     let found = |history: &[Operation]| judge_listings("k", 3, history);
-    let put = || op(0, Kind::Put, None, (0, 1));
+    let put = || op(0, Kind::Put, None, 0..1);
     assert_eq!(found(&[put(), listing(&["k"], 2)]), Vec::<String>::new());
     assert!(found(&[put(), listing(&[], 2)])[0].contains("lacks it"));
     assert_eq!(found(&[put(), listing(&[], 1)]), Vec::<String>::new());
     assert!(found(&[listing(&["k"], 1)])[0].contains("nothing was there"));
-    let late = op(0, Kind::Put, None, (8, 9));
+    let late = op(0, Kind::Put, None, 8..9);
     assert!(found(&[late, listing(&["k"], 1)])[0].contains("nothing was there"));
 
     // Either the value or its replacement is there, so the key must be listed.
-    let next = unknown(op(1, Kind::Put, Some(&[0]), (2, 3)));
+    let next = unknown(op(1, Kind::Put, Some(&[0]), 2..3));
     assert!(found(&[put(), next, listing(&[], 2)])[0].contains("lacks it"));
-    let delete = || op(2, Kind::Delete, Some(&[0]), (4, 5));
+    let delete = || op(2, Kind::Delete, Some(&[0]), 4..5);
     assert_eq!(
         found(&[put(), delete(), listing(&[], 2)]),
         Vec::<String>::new()
@@ -130,10 +132,10 @@ fn a_listing_must_show_exactly_the_acknowledged_keys() {
 fn a_value_that_a_get_has_returned_must_not_be_lost() {
     let history = |shown: &[u64]| {
         [
-            op(0, Kind::Put, None, (0, 1)),
-            unknown(op(1, Kind::Put, Some(&[0]), (2, 3))),
-            op(2, Kind::Get(shown.to_vec()), None, (4, 5)),
-            op(3, Kind::Delete, Some(&[1]), (6, 7)),
+            op(0, Kind::Put, None, 0..1),
+            unknown(op(1, Kind::Put, Some(&[0]), 2..3)),
+            op(2, Kind::Get(shown.to_vec()), None, 4..5),
+            op(3, Kind::Delete, Some(&[1]), 6..7),
         ]
     };
     assert_eq!(found(&history(&[1]), &[]), Vec::<String>::new());
@@ -143,8 +145,8 @@ fn a_value_that_a_get_has_returned_must_not_be_lost() {
 #[test]
 fn a_removed_value_must_not_come_back() {
     let history = [
-        op(0, Kind::Put, None, (0, 1)),
-        op(1, Kind::Delete, Some(&[0]), (2, 3)),
+        op(0, Kind::Put, None, 0..1),
+        op(1, Kind::Delete, Some(&[0]), 2..3),
     ];
     assert_eq!(found(&history, &[]), Vec::<String>::new());
     assert!(found(&history, &[0])[0].contains("removed it"));
@@ -153,9 +155,9 @@ fn a_removed_value_must_not_come_back() {
 #[test]
 fn a_strict_get_must_show_acknowledged_values() {
     let history = |shown: &[u64], r| {
-        let mut get = op(1, Kind::Get(shown.to_vec()), None, (2, 3));
+        let mut get = op(1, Kind::Get(shown.to_vec()), None, 2..3);
         get.strict.1 = r;
-        [op(0, Kind::Put, None, (0, 1)), get]
+        [op(0, Kind::Put, None, 0..1), get]
     };
     assert_eq!(found(&history(&[0], 2), &[0]), Vec::<String>::new());
     assert!(found(&history(&[], 2), &[0])[0].contains("strict get 1"));
@@ -165,11 +167,11 @@ fn a_strict_get_must_show_acknowledged_values() {
 #[test]
 fn a_strict_get_must_not_show_removed_values() {
     let history = |r| {
-        let mut get = op(2, Kind::Get(vec![0]), None, (4, 5));
+        let mut get = op(2, Kind::Get(vec![0]), None, 4..5);
         get.strict.1 = r;
         [
-            op(0, Kind::Put, None, (0, 1)),
-            op(1, Kind::Delete, Some(&[0]), (2, 3)),
+            op(0, Kind::Put, None, 0..1),
+            op(1, Kind::Delete, Some(&[0]), 2..3),
             get,
         ]
     };
@@ -179,15 +181,15 @@ fn a_strict_get_must_not_show_removed_values() {
 
 #[test]
 fn a_drop_removes_earlier_values_and_no_later_ones() {
-    let mut drop = op(1, Kind::Drop, None, (2, 3));
+    let mut drop = op(1, Kind::Drop, None, 2..3);
     drop.key = String::new();
     let get = |shown: &[u64], r| {
-        let mut get = op(3, Kind::Get(shown.to_vec()), None, (6, 7));
+        let mut get = op(3, Kind::Get(shown.to_vec()), None, 6..7);
         get.strict.1 = r;
         get
     };
     let put = |id, times| op(id, Kind::Put, None, times);
-    let history = |shown: &[u64], r| [put(0, (0, 1)), drop.clone(), put(2, (4, 5)), get(shown, r)];
+    let history = |shown: &[u64], r| [put(0, 0..1), drop.clone(), put(2, 4..5), get(shown, r)];
     assert_eq!(found(&history(&[2], 2), &[2]), Vec::<String>::new());
     assert!(found(&history(&[2], 2), &[0, 2])[0].contains("operation 1 removed it"));
     assert!(found(&history(&[2], 2), &[])[0].contains("put 2 was acknowledged and is lost"));
@@ -196,9 +198,9 @@ fn a_drop_removes_earlier_values_and_no_later_ones() {
     assert_eq!(found(&history(&[0, 2], 1), &[2]), Vec::<String>::new());
     // Such a replica has not heard either of a delete that finds nothing in the next
     // generation, regardless of the quorum of the delete.
-    let mut delete = op(2, Kind::Delete, None, (4, 5));
+    let mut delete = op(2, Kind::Delete, None, 4..5);
     delete.strict = (3, 2);
-    let history = [put(0, (0, 1)), drop.clone(), delete, get(&[0], 1)];
+    let history = [put(0, 0..1), drop.clone(), delete, get(&[0], 1)];
     assert_eq!(found(&history, &[]), Vec::<String>::new());
     let [first, _, delete, get] = history;
     assert!(found(&[first, delete, get], &[])[0].contains("had removed it before"));
@@ -206,17 +208,17 @@ fn a_drop_removes_earlier_values_and_no_later_ones() {
     // others have heard of it.
     let mut fragile = drop.clone();
     fragile.fragile = true;
-    assert_eq!(found(&[fragile, put(2, (4, 5))], &[]), Vec::<String>::new());
+    assert_eq!(found(&[fragile, put(2, 4..5)], &[]), Vec::<String>::new());
     // A put that overlaps in time with the drop may have come before or after it.
-    let history = [put(0, (0, 3)), drop.clone()];
+    let history = [put(0, 0..3), drop.clone()];
     assert_eq!(found(&history, &[0]), Vec::<String>::new());
     assert_eq!(found(&history, &[]), Vec::<String>::new());
 }
 
 #[test]
 fn a_delete_without_context_removes_all_that_its_quorum_had() {
-    let delete = op(1, Kind::Delete, None, (2, 3));
-    let history = [op(0, Kind::Put, None, (0, 1)), delete];
+    let delete = op(1, Kind::Delete, None, 2..3);
+    let history = [op(0, Kind::Put, None, 0..1), delete];
     assert_eq!(found(&history, &[]), Vec::<String>::new());
     assert!(found(&history, &[0])[0].contains("removed it"));
 }
@@ -224,29 +226,29 @@ fn a_delete_without_context_removes_all_that_its_quorum_had() {
 #[test]
 fn an_if_absent_put_must_fail_if_the_key_has_a_value() {
     let create = |times| on(Condition::Absent, op(1, Kind::Put, None, times));
-    let first = || op(0, Kind::Put, None, (0, 1));
+    let first = || op(0, Kind::Put, None, 0..1);
     // Two puts at the same time may both find nothing.
     assert_eq!(
-        found(&[first(), create((0, 3))], &[0, 1]),
+        found(&[first(), create(0..3)], &[0, 1]),
         Vec::<String>::new()
     );
-    assert!(found(&[first(), create((2, 3))], &[1])[0].contains("is lost"));
-    let both = found(&[first(), create((2, 3))], &[0, 1]);
+    assert!(found(&[first(), create(2..3)], &[1])[0].contains("is lost"));
+    let both = found(&[first(), create(2..3)], &[0, 1]);
     assert!(
         both.iter().any(|v| v.contains("is all there is")),
         "{both:?}"
     );
     // If the value was removed before, it may be gone. It must then not be seen beside the new
     // one.
-    let removed = || unknown(op(2, Kind::Delete, Some(&[0]), (1, 2)));
-    let history = [first(), create((4, 5)), removed()];
+    let removed = || unknown(op(2, Kind::Delete, Some(&[0]), 1..2));
+    let history = [first(), create(4..5), removed()];
     assert_eq!(found(&history, &[1]), Vec::<String>::new());
     assert!(found(&history, &[0, 1])[0].contains("removed it"));
     // A later put that knows only the new value is no excuse for the loss of the first.
-    let later = op(2, Kind::Put, Some(&[1]), (6, 7));
-    assert!(!found(&[first(), create((2, 3)), later], &[2]).is_empty());
+    let later = op(2, Kind::Put, Some(&[1]), 6..7);
+    assert!(!found(&[first(), create(2..3), later], &[2]).is_empty());
     // A read quorum that need not overlap with the put's replicas proves nothing.
-    let mut alone = create((2, 3));
+    let mut alone = create(2..3);
     alone.strict = (2, 1);
     assert_eq!(found(&[first(), alone], &[0, 1]), Vec::<String>::new());
 }
@@ -255,12 +257,9 @@ fn an_if_absent_put_must_fail_if_the_key_has_a_value() {
 fn a_condition_on_one_value_permits_only_its_removal() {
     let history = |named: &[u64]| {
         [
-            op(0, Kind::Put, None, (0, 1)),
-            op(1, Kind::Put, None, (0, 1)),
-            on(
-                Condition::One(named.to_vec()),
-                op(2, Kind::Put, None, (0, 3)),
-            ),
+            op(0, Kind::Put, None, 0..1),
+            op(1, Kind::Put, None, 0..1),
+            on(Condition::One(named.to_vec()), op(2, Kind::Put, None, 0..3)),
         ]
     };
     assert_eq!(found(&history(&[0]), &[1, 2]), Vec::<String>::new());
@@ -274,26 +273,23 @@ fn a_condition_on_one_value_permits_only_its_removal() {
 #[test]
 fn an_if_present_put_removes_all_that_it_found() {
     let replace = |times| on(Condition::Present, op(1, Kind::Put, None, times));
-    let first = || op(0, Kind::Put, None, (0, 1));
+    let first = || op(0, Kind::Put, None, 0..1);
+    assert_eq!(found(&[first(), replace(2..3)], &[1]), Vec::<String>::new());
+    assert!(!found(&[first(), replace(2..3)], &[0, 1]).is_empty());
     assert_eq!(
-        found(&[first(), replace((2, 3))], &[1]),
+        found(&[first(), replace(0..3)], &[0, 1]),
         Vec::<String>::new()
     );
-    assert!(!found(&[first(), replace((2, 3))], &[0, 1]).is_empty());
-    assert_eq!(
-        found(&[first(), replace((0, 3))], &[0, 1]),
-        Vec::<String>::new()
-    );
-    assert!(found(&[replace((0, 3))], &[1])[0].contains("nobody had put any"));
+    assert!(found(&[replace(0..3)], &[1])[0].contains("nobody had put any"));
     // A write of unknown outcome may take effect after its client has given up.
-    let late = [op(0, Kind::Put, None, (4, 5)), unknown(replace((2, 3)))];
+    let late = [op(0, Kind::Put, None, 4..5), unknown(replace(2..3))];
     assert_eq!(found(&late, &[1]), Vec::<String>::new());
 }
 
 #[test]
 fn a_failed_condition_must_really_be_false() {
-    let put = |id, condition| refused(on(condition, op(id, Kind::Put, None, (2, 3))));
-    let first = || op(0, Kind::Put, None, (0, 1));
+    let put = |id, condition| refused(on(condition, op(id, Kind::Put, None, 2..3)));
+    let first = || op(0, Kind::Put, None, 0..1);
     let absent = found(&[first(), put(1, Condition::Present)], &[0]);
     assert!(absent[0].contains("[] is all there is"), "{absent:?}");
     assert!(found(&[put(1, Condition::Absent)], &[])[0].contains("nobody had put any"));
@@ -315,16 +311,16 @@ fn a_page_shows_all_of_a_batch_or_nothing() {
     };
     let of_batch = |id: u64, seen: &[u64]| Operation {
         together: Some(3),
-        ..op(id, Kind::Put, Some(seen), (20, 30))
+        ..op(id, Kind::Put, Some(seen), 20..30)
     };
     let of_page = |value: u64| Operation {
         together: Some(5),
-        ..op(5, Kind::Get(vec![value]), None, (25, 35))
+        ..op(5, Kind::Get(vec![value]), None, 25..35)
     };
     for (shown, is_whole) in [((1, 2), true), ((3, 4), true), ((1, 4), false)] {
         let history = [
-            on("a", op(1, Kind::Put, None, (0, 10))),
-            on("b", op(2, Kind::Put, None, (0, 10))),
+            on("a", op(1, Kind::Put, None, 0..10)),
+            on("b", op(2, Kind::Put, None, 0..10)),
             on("a", of_batch(3, &[1])),
             on("b", of_batch(4, &[2])),
             on("a", of_page(shown.0)),

@@ -350,7 +350,7 @@ impl World {
         let late_us = faults.late_ms() * 1_000;
         let mut mix = match profile.focus {
             Some(focus) => focus.mix(),
-            None => Mix::draw(profile.operations, seed, &layout, &mut rng),
+            None => Mix::draw(profile, seed, &layout, &mut rng),
         };
         if profile.hiccups {
             mix.use_local_quorums();

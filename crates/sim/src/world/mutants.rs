@@ -188,7 +188,7 @@ impl World {
     ) -> Option<Message> {
         match (self.profile.mutant, &mut message) {
             (Some(mutant), Message::Replica(id, header, request)) => {
-                if let Some(reply) = self.false_reply(mutant, (from, to), header, request) {
+                if let Some(reply) = self.false_reply(mutant, from, to, header, request) {
                     self.send(to, from, Message::Reply(*id, reply));
                     return None;
                 }
@@ -204,7 +204,8 @@ impl World {
     fn false_reply(
         &self,
         mutant: Mutant,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         header: &Header,
         request: &ReplicaRequest,
     ) -> Option<ReplicaReply> {

@@ -56,7 +56,7 @@ impl World {
     pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
         self.messages += 1;
         if let Message::Request(id, ..) | Message::Replica(id, ..) = &message {
-            self.network.on_request(self.now, (from, to), *id);
+            self.network.on_request(self.now, from, to, *id);
         }
         self.check_dots(&message);
         for workload in &mut self.workloads {
@@ -128,7 +128,7 @@ impl World {
             return;
         }
         if let Message::Answer(id, _) | Message::Reply(id, _) = &message {
-            self.network.on_answer((to, from), *id);
+            self.network.on_answer(to, from, *id);
         }
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();

@@ -54,10 +54,16 @@ impl Cache {
     }
 
     /// Counts a row of a scan. `cold_bytes` is the size of the scan's cold rows so far.
-    pub(super) fn next(&mut self, family: Family, row: (&[u8], &[u8]), cold_bytes: &mut usize) {
-        if !self.touch(family, row.0) {
+    pub(super) fn next(
+        &mut self,
+        family: Family,
+        key: &[u8],
+        value: &[u8],
+        cold_bytes: &mut usize,
+    ) {
+        if !self.touch(family, key) {
             let blocks_before = *cold_bytes / BLOCK_BYTES;
-            *cold_bytes += row.0.len() + row.1.len();
+            *cold_bytes += key.len() + value.len();
             self.cold_reads += u64::from(*cold_bytes / BLOCK_BYTES > blocks_before);
         }
     }

@@ -153,9 +153,9 @@ impl State {
     }
 
     /// Counts the delete markers that a scan passes in this range.
-    fn pass_markers(&self, family: Family, range: (Bound<&[u8]>, Bound<&[u8]>)) {
+    fn pass_markers(&self, family: Family, from: Bound<&[u8]>, to: Bound<&[u8]>) {
         if let Some(markers) = &self.markers {
-            let passed = markers[family as usize].range::<[u8], _>(range);
+            let passed = markers[family as usize].range::<[u8], _>((from, to));
             let bytes: usize = passed.map(Bytes::len).sum();
             self.read_bytes.set(self.read_bytes.get() + bytes as u64);
         }
@@ -578,19 +578,19 @@ impl Storage for MemoryStorage {
             })?;
             last = key;
             if let Some(mut cache) = state.cache() {
-                cache.next(family, (key, &value), &mut cold_bytes);
+                cache.next(family, key, &value, &mut cold_bytes);
             }
             if visitor(key, &value).is_break() {
-                let passed = match reverse {
+                let (start, end) = match reverse {
                     true => (Bound::Included(last), range.1),
                     false => (range.0, Bound::Included(last)),
                 };
-                state.pass_markers(family, passed);
+                state.pass_markers(family, start, end);
                 return Ok(());
             }
             state.count_read(family)?;
         }
-        state.pass_markers(family, range);
+        state.pass_markers(family, range.0, range.1);
         Ok(())
     }
 

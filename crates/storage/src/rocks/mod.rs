@@ -495,7 +495,7 @@ impl Storage for Rocks {
         // Ranges are not probed, because that would cost as much as reading them.
         wanted.retain(|one| match one {
             Wanted::Row(row) => {
-                self.overlay.get(row.0, &row.1).is_none() && !readers.is_cached(row)
+                self.overlay.get(row.0, &row.1).is_none() && !readers.is_cached(row.0, &row.1)
             }
             Wanted::Range(_) => true,
         });

@@ -323,9 +323,9 @@ impl Readers {
     }
 
     /// Whether RocksDB can look up a row without reading a file.
-    pub(super) fn is_cached(&self, (family, key): &Row) -> bool {
+    pub(super) fn is_cached(&self, family: Family, key: &[u8]) -> bool {
         let db = &self.shared.db;
-        let (column, options) = (column(db, *family), &self.cache_only);
+        let (column, options) = (column(db, family), &self.cache_only);
         match db.get_pinned_cf_opt(column, key, options) {
             // RocksDB may also return an empty value for a row that it would have to read. Only
             // the second probe tells them apart, but it copies the value.

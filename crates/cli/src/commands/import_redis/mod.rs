@@ -191,9 +191,9 @@ async fn carry_out(
             let outcome = match (work, target) {
                 (Work::LeaveOut(why), _) => Ok(Outcome::LeftOut(why)),
                 (Work::Store(stored, bytes), Some(target)) => {
-                    target.write((bucket, &key), Some(&stored), bytes).await
+                    target.write(bucket, &key, Some(&stored), bytes).await
                 }
-                (Work::Delete, Some(target)) => target.write((bucket, &key), None, 0).await,
+                (Work::Delete, Some(target)) => target.write(bucket, &key, None, 0).await,
                 (Work::Store(_, bytes), None) => Ok(Outcome::Unchanged(bytes)),
                 (Work::Gone | Work::Delete, _) => Ok(Outcome::Gone),
             };
@@ -211,7 +211,8 @@ impl Target {
     /// Makes a key hold this value, or deletes it, with retries.
     async fn write(
         &self,
-        (bucket, key): (&str, &str),
+        bucket: &str,
+        key: &str,
         stored: Option<&StoredCrdt>,
         bytes: usize,
     ) -> Result<Outcome, Failure> {
@@ -220,7 +221,7 @@ impl Target {
         loop {
             let error = match stored {
                 Some(stored) => {
-                    match change_crdt(client, (bucket, key), stored, options, timeout).await {
+                    match change_crdt(client, bucket, key, stored, options, timeout).await {
                         Ok(Ok(true)) => return Ok(Outcome::Stored(bytes)),
                         Ok(Ok(false)) => return Ok(Outcome::Unchanged(bytes)),
                         Ok(Err(error)) => error,

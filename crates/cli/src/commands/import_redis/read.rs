@@ -240,7 +240,7 @@ impl Reader<'_> {
                 [content, Answer::Int(ms)] => match elements(content).and_then(key.of_type.build) {
                     Some(value) => {
                         let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
-                        self.work_for(key, (value, expires_ms), checks_fields)?
+                        self.work_for(key, value, expires_ms, checks_fields)?
                     }
                     None => Work::LeaveOut("its type changed while it was read".to_owned()),
                 },
@@ -255,7 +255,8 @@ impl Reader<'_> {
     fn work_for(
         &mut self,
         key: &Key,
-        (value, expires_ms): (RedisValue, Option<u64>),
+        value: RedisValue,
+        expires_ms: Option<u64>,
         checks_fields: bool,
     ) -> Result<Work, Failure> {
         let bytes = value.bytes();

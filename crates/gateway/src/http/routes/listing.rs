@@ -75,7 +75,7 @@ pub(crate) async fn on_keys(
     if is_stream {
         let memory = gateway.response_memory(parts);
         let page = memory.reserve(PAGE_BYTES_MAX)?;
-        lines(gateway.backend.clone(), asked, (memory, page)).await
+        lines(gateway.backend.clone(), asked, memory, page).await
     } else {
         page(&gateway.backend, asked).await
     }
@@ -249,7 +249,8 @@ enum Stream {
 async fn lines(
     backend: RestrictedBackend,
     mut asked: ListingRequest,
-    (memory, page): (ResponseMemory, Reserved),
+    memory: ResponseMemory,
+    page: Reserved,
 ) -> Result<Response, Problem> {
     let first = asked.next(&backend, LIST_KEYS_DEFAULT).await?;
     let pages = stream::unfold(Some(Stream::Lines(backend, asked, first)), async |state| {

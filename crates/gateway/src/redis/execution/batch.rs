@@ -37,20 +37,23 @@ struct WaitingTransaction {
     reply_to: oneshot::Sender<Ended>,
 }
 
+/// The owner of a queue of transactions, and their hash tag.
+type QueueId = (Owner, Bytes);
+
 /// The transactions that wait for the next batch of each hash tag. A hash tag is here as long as
 /// its task runs.
 #[derive(Default)]
-struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>>);
+struct Queues(Mutex<HashMap<QueueId, VecDeque<WaitingTransaction>>>);
 
 impl Queues {
-    fn lock(&self) -> MutexGuard<'_, HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<QueueId, VecDeque<WaitingTransaction>>> {
         // Nothing panics under this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Moves the transactions that have arrived for a hash tag behind the transactions that are
     /// left from the last batch. Returns false and forgets the hash tag if there are none at all.
-    fn refill(&self, id: &(Owner, Bytes), transactions: &mut VecDeque<WaitingTransaction>) -> bool {
+    fn refill(&self, id: &QueueId, transactions: &mut VecDeque<WaitingTransaction>) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
             transactions
@@ -119,7 +122,7 @@ impl Executor {
     }
 
     /// Runs batches on a hash tag until no transaction waits for it.
-    async fn serve_hash_tag(self: Arc<Self>, id: (Owner, Bytes)) {
+    async fn serve_hash_tag(self: Arc<Self>, id: QueueId) {
         let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
         while self.queues.refill(&id, &mut batcher.transactions) {
             batcher.next(&self.scripts.pool).await;

@@ -63,7 +63,8 @@ struct Message {
 }
 
 /// The channel of a subscription in [`Tenants::index`].
-fn indexed((is_pattern, name, _): &Key) -> Option<Bytes> {
+fn indexed(key: &Key) -> Option<Bytes> {
+    let (is_pattern, name, _) = key;
     (!is_pattern).then(|| name.clone())
 }
 

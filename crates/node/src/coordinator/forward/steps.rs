@@ -124,8 +124,8 @@ impl Coordinator {
         let RequestKind::Forward(forward) = state.kind else {
             return;
         };
-        let request = (forward.header, forward.request);
-        let id = self.wait(cx, state.accepted, request, Stage::Forwarding);
+        let (header, request) = (forward.header, forward.request);
+        let id = self.wait(cx, state.accepted, header, request, Stage::Forwarding);
         cx.enqueue(Local::Resume(id));
     }
 }

@@ -87,7 +87,7 @@ impl MergedPages {
                 }
                 _ => {
                     let rules = rules_of(query.kind);
-                    let mut record = merge((query.id, key), &copies, &mut missing)?;
+                    let mut record = merge(query.id, key, &copies, &mut missing)?;
                     let has_value = rules.has_value(&record, now_ms).map_err(corrupt)?;
                     rules.hide_expired(&mut record, now_ms);
                     ScanEntry {
@@ -125,7 +125,8 @@ impl MergedPages {
 /// replica lacks to `missing`. As after gets, replicas that show the same values lack nothing, even
 /// if their tombstones differ.
 fn merge(
-    (bucket, key): (BucketId, &Bytes),
+    bucket: BucketId,
+    key: &Bytes,
     copies: &[Option<&ScanEntry>],
     missing: &mut [Vec<KeyChange>],
 ) -> Result<Record, Refusal> {

@@ -270,7 +270,8 @@ impl Coordinator {
         mut accepted: Accepted,
         target: Target,
         session: Option<Arc<Session>>,
-        (write, operations): (Write, Decoded),
+        write: Write,
+        operations: Decoded,
     ) -> Result<(), Refusal> {
         let is_one = write.keys.len() == 1;
         if session.is_some() && !is_one {

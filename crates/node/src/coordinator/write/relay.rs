@@ -39,7 +39,8 @@ use crate::small_map::SmallMap;
 /// always chooses the same relay, so that its writes share packets.
 pub(crate) fn choose(
     replicas: &[ReplicaNode],
-    (me, here): (NodeId, u16),
+    me: NodeId,
+    here: u16,
     is_up: impl Fn(NodeId) -> bool,
     is_unresponsive: impl Fn(NodeId) -> bool,
 ) -> SmallMap<NodeId, Vec<NodeId>> {
@@ -156,7 +157,7 @@ mod tests {
             replicas.rotate_left(1);
             let mut seen = BTreeSet::new();
             for me in (0..3).map(NodeId) {
-                let relays = choose(&replicas, (me, 0), |_| true, |_| false);
+                let relays = choose(&replicas, me, 0, |_| true, |_| false);
                 assert_eq!(relays.len(), 2);
                 for (relay, others) in relays {
                     assert_eq!(relay.0 % 3, me.0);
@@ -174,12 +175,12 @@ mod tests {
     #[test]
     fn a_relay_is_reachable_and_responsive() {
         let replicas = replicas(&[0, 1, 1, 1, 2]);
-        let me = (NodeId(0), 0);
-        let relays = choose(&replicas, me, |n| n.0 != 1, |n| n.0 == 2);
+        let me = NodeId(0);
+        let relays = choose(&replicas, me, 0, |n| n.0 != 1, |n| n.0 == 2);
         assert_eq!(relays, SmallMap::from_iter([(NodeId(3), vec![NodeId(2)])]));
         // If all are unresponsive, one of them is chosen anyway.
-        assert_eq!(choose(&replicas, me, |n| n.0 != 1, |_| true).len(), 1);
+        assert_eq!(choose(&replicas, me, 0, |n| n.0 != 1, |_| true).len(), 1);
         // A single replica gets its copy from the coordinator.
-        assert!(choose(&replicas, me, |n| n.0 > 2, |_| false).is_empty());
+        assert!(choose(&replicas, me, 0, |n| n.0 > 2, |_| false).is_empty());
     }
 }

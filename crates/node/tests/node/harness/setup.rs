@@ -95,13 +95,7 @@ impl Cluster {
     }
 
     pub(crate) fn with(regions: &[&str], defaults: BucketDefaults, limits: Limits) -> Self {
-        Cluster::build(
-            (regions, regions.len()),
-            (8, LEVELS),
-            defaults,
-            limits,
-            false,
-        )
+        Cluster::build(regions, regions.len(), 8, LEVELS, defaults, limits, false)
     }
 
     // ---- With maintenance ----
@@ -183,10 +177,11 @@ impl Cluster {
 
     /// Like [`Cluster::in_regions`], with maintenance and this number of partitions.
     pub(crate) fn with_partitions(regions: &[&str], partitions: u16, limits: Limits) -> Self {
-        let members = (regions, regions.len());
         Cluster::build(
-            members,
-            (partitions, LEVELS),
+            regions,
+            regions.len(),
+            partitions,
+            LEVELS,
             BucketDefaults::default(),
             limits,
             true,
@@ -201,7 +196,7 @@ impl Cluster {
         limits: Limits,
     ) -> Self {
         let defaults = BucketDefaults::default();
-        Cluster::build((regions, members), (8, levels), defaults, limits, true)
+        Cluster::build(regions, members, 8, levels, defaults, limits, true)
     }
 
     // ---- Changes to a new cluster ----
@@ -228,8 +223,10 @@ impl Cluster {
     /// Creates one node for each region in the list. Only the first `members` nodes are in the
     /// layout.
     fn build(
-        (regions, members): (&[&str], usize),
-        (partitions, levels): (u16, Levels),
+        regions: &[&str],
+        members: usize,
+        partitions: u16,
+        levels: Levels,
         defaults: BucketDefaults,
         limits: Limits,
         maintenance: bool,

@@ -28,9 +28,18 @@ struct Sample<'a> {
     value: f64,
 }
 
+/// The period that the metrics cover, in nanoseconds of Unix time.
+struct Times {
+    began: String,
+    now: String,
+}
+
 /// Converts OpenMetrics text to the metrics of an OTLP request. The metrics count since `began`.
 pub(super) fn to_otlp(text: &str, began: SystemTime, now: SystemTime) -> Vec<Value> {
-    let times = (otlp::unix_ns(began), otlp::unix_ns(now));
+    let times = Times {
+        began: otlp::unix_ns(began),
+        now: otlp::unix_ns(now),
+    };
     let families = parse(text);
     let families = families.iter().filter(|family| !family.samples.is_empty());
     families.map(|family| convert(family, &times)).collect()
@@ -77,7 +86,7 @@ fn parse_sample(line: &str) -> Option<Sample<'_>> {
     })
 }
 
-fn convert(family: &Family<'_>, times: &(String, String)) -> Value {
+fn convert(family: &Family<'_>, times: &Times) -> Value {
     let samples = &family.samples;
     let numbers = || {
         samples
@@ -110,16 +119,16 @@ fn convert(family: &Family<'_>, times: &(String, String)) -> Value {
 }
 
 /// Adds the labels and times of a sample to its value.
-fn point(sample: &Sample<'_>, (began, now): &(String, String), mut value: Value) -> Value {
+fn point(sample: &Sample<'_>, times: &Times, mut value: Value) -> Value {
     value["attributes"] = otlp::attributes(sample.labels.iter().copied());
-    value["startTimeUnixNano"] = began.as_str().into();
-    value["timeUnixNano"] = now.as_str().into();
+    value["startTimeUnixNano"] = times.began.as_str().into();
+    value["timeUnixNano"] = times.now.as_str().into();
     value
 }
 
 /// Combines the lines of one histogram. A bucket in the text includes all lower ones, and a bucket
 /// in OTLP does not.
-fn histogram_point(series: &[Sample<'_>], times: &(String, String)) -> Value {
+fn histogram_point(series: &[Sample<'_>], times: &Times) -> Value {
     let value_of = |suffix: &str| {
         let sample = series.iter().find(|sample| sample.name.ends_with(suffix));
         sample.map_or(0.0, |sample| sample.value)

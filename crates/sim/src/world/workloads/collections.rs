@@ -276,7 +276,7 @@ impl Workload for Collections {
             shown: Vec::new(),
         };
         let timeout_ms = draw_timeout_ms(&mut self.rng);
-        self.log.send(world, (node, timeout_ms), (key, op, request));
+        self.log.send(world, node, timeout_ms, key, op, request);
     }
 
     fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {

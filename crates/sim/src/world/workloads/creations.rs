@@ -89,8 +89,7 @@ impl Workload for Creations {
         };
         let node = self.rng.random_range(0..world.slots.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
-        self.log
-            .send(world, (node, timeout_ms), (key, bucket, request));
+        self.log.send(world, node, timeout_ms, key, bucket, request);
         let gap_us = match step + 1 {
             1 => 0,
             REQUESTS => self.rng.random_range(0..3_000_000),

@@ -304,13 +304,13 @@ impl Workload for Expiring {
         if world.now > end || world.has_read_too_much() {
             return;
         }
-        let next = self.create().unwrap_or_else(|| self.next(world.now));
+        let (key, op, request) = self.create().unwrap_or_else(|| self.next(world.now));
         let node = self.rng.random_range(0..world.slots.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
         let gap = self.rng.random_range(0..2 * self.gap_us);
-        let gap = if next.0.is_empty() { CREATE_US } else { gap };
+        let gap = if key.is_empty() { CREATE_US } else { gap };
         world.plan(gap, Happening::Begin(CALLERS, client));
-        self.log.send(world, (node, timeout_ms), next);
+        self.log.send(world, node, timeout_ms, key, op, request);
     }
 
     fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {

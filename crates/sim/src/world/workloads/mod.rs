@@ -203,8 +203,11 @@ impl<T> Log<T> {
     pub(super) fn send(
         &mut self,
         world: &mut World,
-        (node, timeout_ms): (usize, u32),
-        (key, op, request): (String, T, Request),
+        node: usize,
+        timeout_ms: u32,
+        key: String,
+        op: T,
+        request: Request,
     ) -> u64 {
         let caller = self.callers + self.sent.len() as u64;
         let end = world.now + patience_us(timeout_ms) + 2 * world.late_us;
@@ -302,7 +305,8 @@ impl World {
     /// Sends a request whose client waits for `patience_us`. See [`Workload::on_return`].
     pub(super) fn call(
         &mut self,
-        (node, patience_us): (usize, u64),
+        node: usize,
+        patience_us: u64,
         caller: u64,
         header: Header,
         request: Request,

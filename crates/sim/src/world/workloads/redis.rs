@@ -363,8 +363,14 @@ impl RedisClients {
         (key, effect, request)
     }
 
-    fn send(&mut self, world: &mut World, node: usize, next: (String, Effect, Request)) {
-        let (key, effect, request) = next;
+    fn send(
+        &mut self,
+        world: &mut World,
+        node: usize,
+        key: String,
+        effect: Effect,
+        request: Request,
+    ) {
         let op = Op {
             id: self.log.sent.len(),
             effect,
@@ -380,7 +386,7 @@ impl RedisClients {
             false => draw_timeout_ms(&mut self.rng),
         };
         let is_script = key.starts_with("script");
-        let end = self.log.send(world, (node, timeout_ms), (key, op, request));
+        let end = self.log.send(world, node, timeout_ms, key, op, request);
         if is_script {
             self.script.end = end;
         }
@@ -415,8 +421,8 @@ impl RedisClients {
             reservation: Some(read as u32),
             ..Options::default()
         };
-        let next = (key.clone(), Effect::Add(1), write_one(write, options));
-        self.send(world, op.node, next);
+        let request = write_one(write, options);
+        self.send(world, op.node, key.clone(), Effect::Add(1), request);
     }
 }
 
@@ -464,7 +470,7 @@ impl Workload for RedisClients {
         let regions = world.profile.regions;
         let region = (regions > 1).then(|| regions::region_of(node, regions));
         let is_created = self.log.sent.iter().any(Sent::is_done);
-        let next = if is_created {
+        let (key, effect, request) = if is_created {
             self.next_request(world, region)
         } else {
             let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
@@ -473,7 +479,7 @@ impl Workload for RedisClients {
         let gap = self.rng.random_range(0..2 * self.gap_us);
         let gap = if is_created { gap } else { CREATE_US };
         world.plan(gap, Happening::Begin(CALLERS, client));
-        self.send(world, node, next);
+        self.send(world, node, key, effect, request);
     }
 
     fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {

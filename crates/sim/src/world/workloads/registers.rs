@@ -5,6 +5,7 @@ use quorate_protocol::Condition;
 
 use super::checks::value_ids;
 use super::*;
+use crate::clients::Replicas;
 use crate::losses::excuse;
 
 /// The workload on [`BUCKET`]. The world holds its clients and their history, because mutants and
@@ -71,7 +72,10 @@ impl Workload for Registers {
         } else {
             world.slots.len() - world.n
         };
-        let replicas = (world.n(), fallbacks);
+        let replicas = Replicas {
+            n: world.n(),
+            fallbacks,
+        };
         let client = &mut world.clients[client];
         let (header, request) =
             client.begin(id, world.now, node, replicas, &self.mix, &mut world.rng);
@@ -88,7 +92,7 @@ impl Workload for Registers {
             0 => u64::from(header.timeout_ms) * 1_000 / IMPATIENCE,
             _ => patience_us(header.timeout_ms),
         };
-        world.call((node, patience_us), caller, header, request);
+        world.call(node, patience_us, caller, header, request);
     }
 
     fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {

@@ -132,8 +132,7 @@ impl Retirements {
     ) {
         let node = self.rng.random_range(0..world.slots.len());
         if let Some(request) = request(world, node) {
-            self.log
-                .send(world, (node, TIMEOUT_MS_MAX), (key, op, request));
+            self.log.send(world, node, TIMEOUT_MS_MAX, key, op, request);
         }
     }
 
@@ -165,8 +164,7 @@ impl Retirements {
                 };
                 (Op::List { race, keys }, Request::List(list))
             };
-            self.log
-                .send(world, (node, TIMEOUT_MS_MAX), (key, op, request));
+            self.log.send(world, node, TIMEOUT_MS_MAX, key, op, request);
         }
     }
 

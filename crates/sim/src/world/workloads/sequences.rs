@@ -90,7 +90,7 @@ impl Sequences {
             let header = within(TIMEOUT_MS);
             return world.send_request(2 * SKEW_US, node, Caller(caller), header, request);
         }
-        world.call((node, patience_us), caller, within(TIMEOUT_MS), request);
+        world.call(node, patience_us, caller, within(TIMEOUT_MS), request);
     }
 }
 

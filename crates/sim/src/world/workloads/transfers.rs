@@ -169,8 +169,9 @@ impl Transfers {
                     ..op.clone()
                 },
             };
-            let to = (op.node, draw_timeout_ms(&mut self.rng));
-            self.log.send(world, to, (tag.clone(), op, request));
+            let (node, timeout_ms) = (op.node, draw_timeout_ms(&mut self.rng));
+            self.log
+                .send(world, node, timeout_ms, tag.clone(), op, request);
         }
     }
 

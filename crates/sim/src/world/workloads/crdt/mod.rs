@@ -130,12 +130,7 @@ impl CrdtClients {
         let key = request.target().map_or("", |(_, key)| key);
         header.session = session.map(|session| session.told(key).cloned().into_iter().collect());
         let patience_us = patience_us(header.timeout_ms);
-        world.call(
-            (node, patience_us),
-            self.next_caller,
-            header,
-            request.clone(),
-        );
+        world.call(node, patience_us, self.next_caller, header, request.clone());
         let asked = PendingRequest { client, request };
         self.asked.insert(self.next_caller, asked);
     }

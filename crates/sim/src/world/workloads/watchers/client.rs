@@ -91,7 +91,8 @@ impl Client {
     pub(super) fn take(
         &mut self,
         world: &World,
-        (bucket, key): (&str, &str),
+        bucket: &str,
+        key: &str,
         content: Option<&KeyContent>,
     ) -> Option<Dot> {
         let mut shown = Writes::default();

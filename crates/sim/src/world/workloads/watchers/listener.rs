@@ -67,7 +67,8 @@ impl Listener {
     pub(super) fn new(
         world: &World,
         number: usize,
-        (bucket, target): (&str, &Target),
+        bucket: &str,
+        target: &Target,
         rng: &mut ChaCha12Rng,
     ) -> Listener {
         let mut watcher = Watcher::new(bucket.to_owned(), target.clone());

@@ -88,7 +88,7 @@ impl Watchers {
             1 => Target::Prefix(key[..rng.random_range(1..=key.len())].to_owned()),
             _ => Target::Prefix(String::new()),
         };
-        let listener = Listener::new(world, self.watches.len(), (&bucket, &target), rng);
+        let listener = Listener::new(world, self.watches.len(), &bucket, &target, rng);
         self.watches.push(Watch {
             bucket,
             target,
@@ -135,7 +135,7 @@ impl Watch {
             };
             let content = content.as_ref().map(|shown| &shown.content);
             let is_protected = self.listener.has_kept_session(&key) && world.keeps_all_data();
-            if let Some(dot) = self.client.take(world, (&self.bucket, &key), content)
+            if let Some(dot) = self.client.take(world, &self.bucket, &key, content)
                 && (are_healthy(world) || is_protected)
             {
                 self.report(
