@@ -7,7 +7,6 @@ use quorate_protocol::{Refusal, ReplicaReply};
 
 use crate::api::WorkClass;
 use crate::context::NodeContext;
-use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
 use crate::node::Node;
 use crate::time::Time;
@@ -89,31 +88,11 @@ impl Node {
         self.cx.scheduler.note_overload(self.cx.now);
     }
 
-    /// Whether the node defers background work, because it is overloaded.
-    #[must_use]
-    pub fn defers_work(&self) -> bool {
-        self.cx.scheduler.defers(self.cx.now)
-    }
-
     /// Whether the node runs a backlog of such work although it is overloaded. That work has waited
     /// too long, or the disk is short of room.
     #[must_use]
     pub fn runs_deferred_work(&self) -> bool {
         self.cx.scheduler.runs_deferred_work(self.cx.now)
-    }
-
-    /// Whether a step that handles tombstones has prefetched its rows, and waits for the scheduler.
-    /// For tests.
-    #[must_use]
-    pub fn has_prefetched_tombstones(&self) -> bool {
-        let has_tombstones = |job: &Job| match job {
-            Job::Tombstones(..) => true,
-            Job::Merge(_, vnode) => self.anti_entropy.compares_tombstones(*vnode),
-            other => other.class() == WorkClass::TombstoneGc,
-        };
-        let mut jobs = self.cx.jobs.queue.iter();
-        self.gc.has_prefetched()
-            || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
     }
 
     /// The share of the thread that background work may take while requests arrive, in percent.

@@ -15,10 +15,10 @@
 //! - `slices` runs the next slice of a long job.
 //! - `prefetch` lets work wait until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
-//! - `inspect` shows the state of the node to the driver and to tests.
+//! - `status` shows the state of the node to the driver, and `inspector` shows more to tests.
 
 mod background;
-mod inspect;
+mod inspector;
 mod layouts;
 mod maintenance;
 mod messages;
@@ -26,6 +26,7 @@ mod prefetch;
 mod progress;
 mod requests;
 mod slices;
+mod status;
 
 use quorate_protocol::{LIST_KEYS_DEFAULT, List, Refusal, ReplicaReply, Request};
 use quorate_ring::Layout;
@@ -57,6 +58,8 @@ use crate::replica::Replica;
 use crate::replica::rows::meta;
 use crate::schema::Schema;
 use crate::time::Time;
+
+pub use inspector::Inspector;
 
 /// One node: a replica for its vnodes, and a coordinator for the requests that reach it.
 ///

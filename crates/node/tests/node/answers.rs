@@ -82,7 +82,7 @@ fn a_deadline_ends_reads_and_writes() {
     // Late replies do no harm.
     c.settle();
     assert_eq!(c.live(2, KEY), ["two litres"]);
-    assert!(c.nodes[0].is_idle());
+    assert!(c.nodes[0].inspect().is_idle());
 }
 
 #[test]

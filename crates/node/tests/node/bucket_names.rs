@@ -50,13 +50,18 @@ fn dropping_a_bucket_that_does_not_exist_leaves_nothing_behind() {
         assert_matches!(refused, Refusal::NotFound(_));
     }
     for node in &c.nodes {
-        assert!(node.buckets().iter().all(|known| known.name != "junk"));
+        assert!(
+            node.inspect()
+                .buckets()
+                .iter()
+                .all(|known| known.name != "junk")
+        );
     }
     // A bucket that was never created exists from the first write on.
     c.store(0, put("k", "v"));
     c.change(0, delete("k"));
     assert_matches!(c.call(1, drop_bucket()), Answer::Bucket(_));
-    assert_eq!(c.nodes[2].buckets().len(), 1);
+    assert_eq!(c.nodes[2].inspect().buckets().len(), 1);
     // A bucket that was created also exists without keys.
     let changes = PropertyChanges::default();
     c.call(0, bucket("created", BucketAction::Create(changes)));
@@ -122,7 +127,7 @@ fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
     c.settle();
     assert!(c.is_written(stored));
     for node in &c.nodes {
-        let known = node.buckets();
+        let known = node.inspect().buckets();
         let fresh = known.iter().find(|known| known.name == "fresh");
         assert!(fresh.is_some_and(BucketEntry::is_in_use), "{known:?}");
     }

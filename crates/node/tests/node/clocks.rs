@@ -152,7 +152,7 @@ fn cut_off(c: &mut Cluster, nodes: Range<usize>) {
 /// The nodes that refuse to store a time.
 fn refusing(c: &Cluster) -> Vec<usize> {
     let nodes = 0..c.nodes.len();
-    Vec::from_iter(nodes.filter(|at| c.nodes[*at].clock_fault().is_some()))
+    Vec::from_iter(nodes.filter(|at| c.nodes[*at].inspect().clock_fault().is_some()))
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn a_right_clock_stays_right_in_whichever_order_its_peers_go() {
         c.unlink(0, other);
         c.run_for(SECOND);
     }
-    assert_eq!(c.nodes[0].clock_fault(), None);
+    assert_eq!(c.nodes[0].inspect().clock_fault(), None);
 }
 
 #[test]

@@ -359,6 +359,11 @@ fn a_write_that_changes_nothing_creates_no_bucket() {
     c.change(1, of_unknown(if_absent(delete("k"))));
     c.change(2, of_unknown(delete("k").keeping_all()));
     for node in &c.nodes {
-        assert!(node.buckets().iter().all(|known| known.name != "unknown"));
+        assert!(
+            node.inspect()
+                .buckets()
+                .iter()
+                .all(|known| known.name != "unknown")
+        );
     }
 }

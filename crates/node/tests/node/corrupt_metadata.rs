@@ -33,17 +33,17 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
     c.store(0, put(KEY, "v").with(w(3)));
     let live = c.first_dot(0, KEY);
     corrupt_clock(&mut c, 2);
-    assert!(c.nodes[2].clock_of(BUCKET, KEY).is_err());
+    assert!(c.nodes[2].inspect().clock_of(BUCKET, KEY).is_err());
 
     c.reconnect(2);
     c.run_without(2 * SECOND, is_exchange);
     assert_eq!(c.counted(2, "LossFound"), 1);
     assert!(c.dot_clock(2).contains(live) && !c.dot_clock(2).contains(removed));
-    assert!(c.nodes[2].incomplete_vnodes() > 0);
+    assert!(c.nodes[2].inspect().incomplete_vnodes() > 0);
     assert_eq!(c.dot_status(2, 0, removed), Some(DotStatus::Unknown));
 
     c.run_for(5 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     // A late copy of the deleted value.
     let late = record_with(&[(removed, "old")], &[]);
     let message = c.merge(u64::MAX, KEY, &late);
@@ -54,7 +54,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
     c.reboot(2);
     c.run_for(2 * SECOND);
     assert_eq!(c.counted(2, "LossFound"), 1);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }
 
 /// Until the clock is rebuilt, the vnode accepts no writes. After a crash, the rebuild starts
@@ -76,13 +76,13 @@ fn a_vnode_without_a_clock_accepts_no_writes() {
         c.settle();
         let answer = c.answer_to(read);
         assert!(!matches!(answer, Some(Answer::Keys(_))), "{answer:?}");
-        assert!(c.nodes[2].clock_of(BUCKET, KEY).is_err());
+        assert!(c.nodes[2].inspect().clock_of(BUCKET, KEY).is_err());
         c.restart(2, usize::MAX);
     }
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert!(c.dot_clock(2).contains(live));
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     c.store(2, put("other", "v").with(w(3)));
 }
 

@@ -135,7 +135,7 @@ fn a_dropped_bucket_leaves_no_rows_of_a_lost_record() {
     c.run_for(8 * SECOND);
     assert!(!c.disks[2].keys(Family::Trees).contains(&entry));
     assert_eq!(c.total("CorruptionFound"), 0);
-    assert!(!c.nodes[2].has_corrupt_record(BUCKET, KEY));
+    assert!(!c.nodes[2].inspect().has_corrupt_record(BUCKET, KEY));
 }
 
 /// The Merkle tree in memory has to be updated by a repair.

@@ -8,7 +8,7 @@ use crate::harness::*;
 fn assert_keys_held(c: &mut Cluster, keys: u64) {
     c.quietly(|c| c.run_for(3 * SECOND));
     for (at, node) in c.nodes.iter().enumerate() {
-        assert_eq!(node.keys_held(), Some(keys), "node {at}");
+        assert_eq!(node.inspect().keys_held(), Some(keys), "node {at}");
     }
 }
 
@@ -38,7 +38,7 @@ fn a_node_counts_keys_that_have_a_value() {
         let last = nodes - 1;
         c.disconnect(last);
         c.restart(last, usize::MAX);
-        assert_eq!(c.nodes[last].keys_held(), None);
+        assert_eq!(c.nodes[last].inspect().keys_held(), None);
         c.reconnect(last);
         assert_keys_held(&mut c, 30);
         c.store(0, delete("key-0"));

@@ -8,7 +8,7 @@ use quorate_protocol::{Answer, BucketAction, BucketKind, Lifetime, Quorum, Refus
 use crate::harness::*;
 
 fn stored(c: &Cluster, at: usize) -> Record {
-    let stored = c.nodes[at].stored(BUCKET, KEY);
+    let stored = c.nodes[at].inspect().stored(BUCKET, KEY);
     stored.map_or_else(Record::new, |b| Record::decode(&b).expect("a sound record"))
 }
 

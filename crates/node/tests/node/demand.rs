@@ -52,7 +52,7 @@ fn a_repair_gives_every_replica_the_data_of_all() {
     c.store_record(d, &second, &record_with(&[(foreign(2), "of d")], &[]));
     c.settle();
     let stored = |c: &Cluster| -> Vec<(bool, bool)> {
-        let has = |at: usize, key: &str| c.nodes[at].stored(BUCKET, key).is_some();
+        let has = |at: usize, key: &str| c.nodes[at].inspect().stored(BUCKET, key).is_some();
         let both = |at: &usize| (has(*at, &first), has(*at, &second));
         replicas.iter().map(both).collect()
     };

@@ -16,7 +16,7 @@ fn regions_catch_up_despite_high_latency() {
     }
     d.heal();
     let took = d.drive(600 * SECOND, FAR, |c| {
-        let has = |at: usize, key: &String| c.nodes[at].stored(BUCKET, key).is_some();
+        let has = |at: usize, key: &String| c.nodes[at].inspect().stored(BUCKET, key).is_some();
         keys.iter().all(|key| (3..6).all(|at| has(at, key)))
     });
     // With a single exchange at a time, it took 48 s and transferred 10 times the size of the

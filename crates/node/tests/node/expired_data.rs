@@ -68,7 +68,7 @@ fn a_majority_deletes_the_data_while_a_replica_is_down() {
     store(&mut c);
     c.disconnect(2);
     wait(&mut c, TTL);
-    let space = c.nodes[0].expired_space().unwrap();
+    let space = c.nodes[0].inspect().expired_space().unwrap();
     assert_eq!(space.lately_bytes / 1_000, 100, "{space:?}");
     assert!(has_data(&c, 0), "a clock may be behind");
     wait(&mut c, SKEW);
@@ -78,7 +78,7 @@ fn a_majority_deletes_the_data_while_a_replica_is_down() {
     c.reconnect(2);
     wait(&mut c, 2 * TTL);
     assert!(c.is_gone("k"));
-    assert_eq!(c.nodes[0].expired_space(), None);
+    assert_eq!(c.nodes[0].inspect().expired_space(), None);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
     c.disconnect(4);
     c.disconnect(5);
     wait(&mut c, TTL + SKEW);
-    let space = c.nodes[0].expired_space().unwrap();
+    let space = c.nodes[0].inspect().expired_space().unwrap();
     assert_eq!(space.blocked_bytes / 1_000, 100, "{space:?}");
     assert_eq!(space.waits_for, ["n4", "n5"]);
 }

@@ -41,7 +41,7 @@ fn a_full_disk_does_not_delay_exchanges_of_other_nodes() {
         c.run_in_steps(20 * SECOND, MS);
     });
     let lack = |c: &Cluster, at: usize| -> Vec<String> {
-        let lacks = |key: &&String| c.nodes[at].stored(BUCKET, key).is_none();
+        let lacks = |key: &&String| c.nodes[at].inspect().stored(BUCKET, key).is_none();
         keys.iter().filter(lacks).cloned().collect()
     };
     assert_eq!(lack(&c, 2), [""; 0], "n2 lacks these");

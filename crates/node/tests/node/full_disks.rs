@@ -29,7 +29,7 @@ fn nodes_that_all_start_on_a_full_disk_answer_strict_reads() {
         c.reconnect(at);
     }
     c.run_for(2 * SECOND);
-    assert!(c.nodes.iter().all(|node| node.is_verified()));
+    assert!(c.nodes.iter().all(|node| node.inspect().is_verified()));
     assert_eq!(c.read(0, get("k").with(r(3))), ["v"]);
     assert_matches!(c.refused(0, put("k", "w")), Refusal::DiskFailed(_));
 }

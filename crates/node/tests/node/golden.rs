@@ -18,7 +18,7 @@ const UPDATE: &str = "QUORATE_UPDATE_GOLDEN";
 fn golden(name: &str, cluster: &Cluster) {
     for (i, node) in cluster.nodes.iter().enumerate() {
         assert_eq!(node.in_flight(), 0, "n{i} has not finished");
-        assert!(node.is_idle(), "n{i} still waits for something");
+        assert!(node.inspect().is_idle(), "n{i} still waits for something");
     }
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/{name}.txt"));
     if std::env::var_os(UPDATE).is_some() {

@@ -185,7 +185,12 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
     let mut c = five_with_groups();
     c.store(0, put("ada/2", "old").with(w(3)));
     let at = holders(&c, "ada/2")[0];
-    let clock = |c: &Cluster| c.nodes[at].clock_of(BUCKET, "ada/1").expect("a clock");
+    let clock = |c: &Cluster| {
+        c.nodes[at]
+            .inspect()
+            .clock_of(BUCKET, "ada/1")
+            .expect("a clock")
+    };
     for condition in [Condition::Absent, Condition::Dots(vec!["x".to_owned()])] {
         let writes = [
             put("ada/1", "a"),

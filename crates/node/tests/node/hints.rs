@@ -1,6 +1,6 @@
 //! Fallback nodes that replace unavailable primaries, and the handoff of their hints.
 
-use quorate_node::{Limits, Node};
+use quorate_node::Limits;
 use quorate_protocol::{Answer, BucketAction, Options, Quorum, Refusal, ReplicaReply};
 
 use crate::harness::*;
@@ -22,7 +22,7 @@ fn a_restarted_holder_hands_off_its_hints() {
     c.store(p[0], put(KEY, "v").with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
     assert_eq!(c.hinted(f[0], KEY).live().len(), 1);
-    assert_eq!(c.nodes[f[0]].stored(BUCKET, KEY), None);
+    assert_eq!(c.nodes[f[0]].inspect().stored(BUCKET, KEY), None);
 
     // The holder of the hint loses power. The target is back before the holder is.
     c.restart(f[0], 0);
@@ -33,7 +33,7 @@ fn a_restarted_holder_hands_off_its_hints() {
     c.run_a_while();
     assert_eq!(c.live(p[2], KEY).len(), 1);
     assert_eq!(c.all_hints(), 0);
-    assert!(c.nodes.iter().all(Node::is_idle));
+    assert!(c.nodes.iter().all(|node| node.inspect().is_idle()));
 }
 
 /// The target takes longer to answer than the holder of the hint waits at first.
@@ -316,7 +316,7 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
     assert_matches!(refused, Refusal::Unavailable { .. });
     // Read repair did not write to the fallbacks.
     for node in f {
-        assert_eq!(c.nodes[node].stored(BUCKET, KEY), None);
+        assert_eq!(c.nodes[node].inspect().stored(BUCKET, KEY), None);
     }
 }
 
@@ -500,5 +500,5 @@ fn the_handoff_keeps_to_its_byte_rate_and_ends() {
         took >= least,
         "{before} hints of 1 KB in {took} tenths of a second"
     );
-    assert!(c.nodes.iter().all(Node::is_idle));
+    assert!(c.nodes.iter().all(|node| node.inspect().is_idle()));
 }

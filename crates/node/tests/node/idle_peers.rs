@@ -74,15 +74,18 @@ fn idle_peers_alone_do_not_verify_a_node() {
     }
     c.reconnect(node);
     c.run_for(3 * SECOND);
-    assert!(!c.nodes[node].is_verified() && c.nodes[node].ready().is_err());
+    assert!(!c.nodes[node].inspect().is_verified() && c.nodes[node].ready().is_err());
 
     witnesses[..2]
         .iter()
         .for_each(|witness| c.reconnect(*witness));
     c.settle();
-    assert!(!c.nodes[node].is_verified(), "the others may still answer");
+    assert!(
+        !c.nodes[node].inspect().is_verified(),
+        "the others may still answer"
+    );
     c.run_for(SECOND);
-    assert!(c.nodes[node].is_verified());
+    assert!(c.nodes[node].inspect().is_verified());
     assert_eq!(c.counted(node, "LossFound"), 1);
 }
 
@@ -90,14 +93,14 @@ fn idle_peers_alone_do_not_verify_a_node() {
 #[test]
 fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
     let mut c = Cluster::with_room(NODES - 1, 1, calm());
-    let old = c.nodes[0].commits();
+    let old = c.nodes[0].inspect().commits();
     c.apply(0, layout_of(2, 0..NODES, &[]));
     c.run_for(5 * SECOND);
     assert_eq!(c.counted(0, "LayoutRetired"), 1);
     assert!(
         c.nodes[1..]
             .iter()
-            .all(|node| node.commits_known_of(NodeId(0)) > old)
+            .all(|node| node.inspect().commits_known_of(NodeId(0)) > old)
     );
 }
 
@@ -177,7 +180,11 @@ fn idle_peers_hear_of_a_step_of_the_clock() {
     let mut c = Cluster::at_rest_with_clocks(NODES, calm());
     c.set_clocks(2 * ms(HOUR) as i64);
     c.run_for(SECOND);
-    assert!(c.nodes.iter().all(|node| node.clock_fault().is_none()));
+    assert!(
+        c.nodes
+            .iter()
+            .all(|node| node.inspect().clock_fault().is_none())
+    );
 }
 
 #[test]

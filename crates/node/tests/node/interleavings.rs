@@ -334,7 +334,7 @@ impl World {
             assert_eq!(node.in_flight(), 0, "n{i}");
             // If the disk of a target has failed, its hints are sent again and again.
             let hints = node.pending_hints();
-            assert!(node.is_idle() || !hints.is_empty(), "n{i}");
+            assert!(node.inspect().is_idle() || !hints.is_empty(), "n{i}");
             for (key, value) in &self.refused {
                 let record = self.c.record(i, key);
                 let found = record.live().iter().find(|s| s.payload == *value);

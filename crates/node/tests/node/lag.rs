@@ -29,7 +29,7 @@ fn write(d: &mut Distant, keys: &[String]) {
 }
 
 fn has_all(c: &Cluster, keys: &[String]) -> bool {
-    let has = |at: usize, key: &String| c.nodes[at].stored(BUCKET, key).is_some();
+    let has = |at: usize, key: &String| c.nodes[at].inspect().stored(BUCKET, key).is_some();
     keys.iter().all(|key| (3..6).all(|at| has(at, key)))
 }
 

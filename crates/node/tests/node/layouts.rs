@@ -70,7 +70,7 @@ fn a_bootstrapping_node_reports_no_lost_state() {
     let mut c = Cluster::with_room(5, 1, calm());
     c.store(0, put(KEY, "v").with(w(2)));
     c.apply(0, layout_of(2, 1..6, &[]));
-    assert!((0..6).any(|at| c.nodes[at].incomplete_vnodes() > 0));
+    assert!((0..6).any(|at| c.nodes[at].inspect().incomplete_vnodes() > 0));
     for at in 0..6 {
         assert_eq!(c.nodes[at].maintenance_status().recovering, 0, "n{at}");
     }
@@ -258,7 +258,7 @@ fn a_value_that_former_members_deleted_does_not_come_back() {
     assert_eq!(c.versions(0), (3, None));
     for at in [0, 3, 4] {
         assert_eq!(c.read(at, get(KEY).with(r(2))), [""; 0], "at {at}");
-        assert_eq!(c.nodes[at].incomplete_vnodes(), 0);
+        assert_eq!(c.nodes[at].inspect().incomplete_vnodes(), 0);
     }
 }
 
@@ -530,5 +530,8 @@ fn lost_state_is_recovered_while_a_layout_change_is_paused() {
     }
     c.quietly(|c| c.run_for(60 * SECOND));
     assert_eq!(c.versions(0), (1, Some(2)), "it is paused still");
-    assert_eq!([0, 1].map(|at| c.nodes[at].incomplete_vnodes()), [0, 0]);
+    assert_eq!(
+        [0, 1].map(|at| c.nodes[at].inspect().incomplete_vnodes()),
+        [0, 0]
+    );
 }

@@ -88,7 +88,13 @@ fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
     c.run_for(20 * SECOND);
     c.ask(0, new_bucket());
     c.run_for(SECOND);
-    assert!(c.nodes[0].buckets().iter().any(|b| b.name == "redis-0"));
+    assert!(
+        c.nodes[0]
+            .inspect()
+            .buckets()
+            .iter()
+            .any(|b| b.name == "redis-0")
+    );
 
     let [coordinator, old, ..] = c.primaries("k");
     c.disconnect(old);
@@ -103,7 +109,7 @@ fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
     assert_eq!(c.nodes[old].unknown_level(), None);
     assert_ne!(c.record(coordinator, "k"), Record::default());
     assert_eq!(c.record(old, "k"), Record::default());
-    assert_eq!(c.nodes[old].buckets(), []);
+    assert_eq!(c.nodes[old].inspect().buckets(), []);
 
     c.settle();
     assert_eq!(c.nodes[old].unknown_level(), Some(2));

@@ -48,7 +48,7 @@ fn every_node_lists_the_keys_with_a_value_in_order() {
         assert_eq!(keys(&mut c, at, from("b/", Some("c"), 10)), [""; 0]);
         assert_eq!(keys(&mut c, at, from("d", None, 10)), [""; 0]);
     }
-    assert!(c.nodes.iter().all(|n| n.is_idle()));
+    assert!(c.nodes.iter().all(|n| n.inspect().is_idle()));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
         answer,
         Answer::QuorumTimeout(t) if (t.needed, t.answered, t.timed_out) == (2, 1, false)
     );
-    assert!(c.nodes[0].is_idle());
+    assert!(c.nodes[0].inspect().is_idle());
 }
 
 #[test]
@@ -218,16 +218,16 @@ fn a_scan_stops_if_its_coordinator_has_given_up() {
     c.ask_within(0, 5, all());
     let other = c.wire[0].to;
     c.deliver(0, other);
-    assert!(!c.nodes[other].is_idle());
+    assert!(!c.nodes[other].inspect().is_idle());
     c.pass(6 * MS);
-    assert!(c.nodes[0].is_idle());
-    assert!(c.nodes[other].is_idle());
+    assert!(c.nodes[0].inspect().is_idle());
+    assert!(c.nodes[other].inspect().is_idle());
 
     c.ask(0, all());
     c.deliver(0, other);
-    assert!(!c.nodes[other].is_idle());
+    assert!(!c.nodes[other].inspect().is_idle());
     c.down(other, 0);
-    assert!(c.nodes[other].is_idle());
+    assert!(c.nodes[other].inspect().is_idle());
 }
 
 #[test]
@@ -473,7 +473,7 @@ proptest! {
         prop_assert_eq!(after, None, "the listing does not end");
         prop_assert_eq!(listed, expected);
         for node in &c.nodes {
-            prop_assert!(node.is_idle());
+            prop_assert!(node.inspect().is_idle());
         }
     }
 }

@@ -39,7 +39,7 @@ fn the_replica_set_of_a_dropped_bucket_leaves_no_vnode_incomplete() {
     c.ask(0, layout_of(2, 0..3, &[]));
     c.quietly(|c| c.run_for(60 * SECOND));
     assert_eq!(c.versions(0), (2, None));
-    let incomplete = [0, 1, 2].map(|at| c.nodes[at].incomplete_vnodes());
+    let incomplete = [0, 1, 2].map(|at| c.nodes[at].inspect().incomplete_vnodes());
     assert_eq!(incomplete, [0; 3]);
 }
 
@@ -85,11 +85,11 @@ fn a_vnode_that_left_and_returns_is_incomplete() {
     }
     assert_eq!(c.versions(0), (2, Some(3)));
     assert_eq!(c.versions(2), (1, Some(2)));
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     c.quietly(|c| c.run_without(SECOND, is_exchange));
     assert_eq!(c.versions(2), (2, Some(3)));
-    assert!(c.nodes[2].incomplete_vnodes() > 0);
+    assert!(c.nodes[2].inspect().incomplete_vnodes() > 0);
     c.quietly(|c| c.run_for(30 * SECOND));
     assert_eq!(c.versions(2), (3, None));
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }

@@ -54,7 +54,7 @@ fn order(cart: &TypedValue, order: &str) -> Request {
 
 /// The nodes that have a record of this key.
 fn holders(c: &Cluster, bucket: &str, key: &str) -> Vec<usize> {
-    let has = |at: &usize| c.nodes[*at].stored(bucket, key).is_some();
+    let has = |at: &usize| c.nodes[*at].inspect().stored(bucket, key).is_some();
     (0..c.nodes.len()).filter(has).collect()
 }
 
@@ -82,7 +82,7 @@ fn a_replica_stores_keys_of_two_buckets_in_one_commit() {
             batch(&[add(CART, "tea"), put(ORDER, "tea").in_bucket(ORDERS)]),
         );
         c.restart(at, keep);
-        let has = |bucket, key| c.nodes[at].stored(bucket, key).is_some();
+        let has = |bucket, key| c.nodes[at].inspect().stored(bucket, key).is_some();
         assert_eq!(
             has(CARTS, CART),
             has(ORDERS, ORDER),

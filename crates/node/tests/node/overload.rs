@@ -183,13 +183,13 @@ fn overloaded_nodes_defer_garbage_collection() {
     let overload_ends = c.now.after(3 * usual);
     time_until(&mut c, &[0, 1, 2], |c| c.now >= overload_ends);
     assert!(
-        c.nodes[first].defers_work() && !is_collected(&c),
+        c.nodes[first].inspect().defers_work() && !is_collected(&c),
         "{usual:?}"
     );
     // The deferral lasts two seconds longer than the overload.
     c.run_for(2 * SECOND + 2 * usual);
     assert!(
-        !c.nodes[first].defers_work() && is_collected(&c),
+        !c.nodes[first].inspect().defers_work() && is_collected(&c),
         "{usual:?}"
     );
 }

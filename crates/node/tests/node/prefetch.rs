@@ -139,7 +139,7 @@ fn a_write_that_is_parked_until_its_deadline_changes_nothing() {
     assert!(c.answer(write).nothing_happened());
     c.hanging.clear();
     c.run_for(SECOND);
-    assert!((0..3).all(|at| c.live(at, "cold") == ["old"] && c.nodes[at].is_idle()));
+    assert!((0..3).all(|at| c.live(at, "cold") == ["old"] && c.nodes[at].inspect().is_idle()));
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
     for at in 0..3 {
         assert_eq!(rows(&c, at), [OTHER_KEYS; 3]);
         assert_eq!(c.rows(at, Family::Tombstones), OTHER_KEYS);
-        assert_eq!(c.nodes[at].keys_held(), Some(OTHER_KEYS as u64));
+        assert_eq!(c.nodes[at].inspect().keys_held(), Some(OTHER_KEYS as u64));
     }
     assert_eq!(c.total("CorruptionFound"), 0);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_node::{BucketDefaults, Input, Limits, Node, Time};
+use quorate_node::{BucketDefaults, Input, Limits, Time};
 use quorate_protocol::{
     Condition, Message, Quorum, Refusal, ReplicaReply, ReplicaRequest, Request,
 };
@@ -59,7 +59,7 @@ fn a_slow_replica_is_hedged() {
     assert_eq!(c.shown(read), ["v"]);
     c.pass(SECOND);
     assert_eq!(c.total("ReadEscalated"), 0);
-    assert!(c.nodes.iter().all(Node::is_idle));
+    assert!(c.nodes.iter().all(|node| node.inspect().is_idle()));
 }
 
 #[test]

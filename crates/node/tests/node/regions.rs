@@ -97,14 +97,18 @@ fn a_bucket_can_be_created_while_another_region_is_unreachable() {
     let of_sets = with_kind(BucketKind::Set);
     let refused = c.refused(0, bucket("sets", BucketAction::Create(of_sets)));
     assert_matches!(refused, Refusal::Unavailable { .. });
-    assert_eq!(c.nodes[3].buckets().len(), 1, "only that of all tests");
+    assert_eq!(
+        c.nodes[3].inspect().buckets().len(),
+        1,
+        "only that of all tests"
+    );
     for eu in 0..3 {
         for us in 3..6 {
             c.link(eu, us);
         }
     }
     c.run_for(SECOND);
-    let known = c.nodes[3].buckets();
+    let known = c.nodes[3].inspect().buckets();
     assert_eq!(known.len(), 2);
     assert_eq!(known[1].name, "plain");
 }

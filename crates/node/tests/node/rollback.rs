@@ -39,7 +39,7 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
     c.reconnect(2);
     c.run_for(2 * SECOND);
     assert_eq!(c.counted(2, "LossFound"), 1);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 8);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     assert!(c.has_nothing(2, KEY));
     for at in [0, 2] {
         let read = c.ask_within(at, 1_000, get(KEY).with(r(2)));
@@ -53,7 +53,7 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
 
     c.reconnect(1);
     c.run_for(3 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert_eq!(c.counted(2, "Recovered"), 8);
     assert_eq!(c.live(2, KEY), ["v"]);
     c.disconnect(1);
@@ -65,7 +65,7 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
     c.reboot(2);
     c.run_for(2 * SECOND);
     assert_eq!(c.counted(2, "LossFound"), 1);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_loss_that_is_found_after_a_disk_failure_is_not_forgotten() {
     c.settle();
     assert_eq!(c.counted(2, "LossFound"), 1);
     c.restart(2, usize::MAX);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 8);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn a_rollback_does_not_restore_deleted_values() {
     c.reconnect(2);
     c.run_for(3 * SECOND);
     assert_eq!(c.counted(2, "LossFound"), 1);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert!((0..3).all(|at| c.live(at, KEY).is_empty()));
     c.assert_live(0..3, "other", &["v"]);
     assert_eq!(c.call(2, get(KEY).with(r(3))), absent());
@@ -202,7 +202,7 @@ fn recovery_waits_for_missing_value_checks() {
     assert_eq!(c.counted(2, "LossFound"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
     assert_eq!(
-        c.nodes[2].incomplete_vnodes(),
+        c.nodes[2].inspect().incomplete_vnodes(),
         1,
         "the others have nothing of this kind"
     );
@@ -210,7 +210,7 @@ fn recovery_waits_for_missing_value_checks() {
     c.settle_without(has_dot_statuses);
     assert_eq!(c.answer_to(read), Some(&absent()));
     c.run_for(3 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert!(c.live(2, KEY).is_empty());
 }
 
@@ -234,7 +234,7 @@ fn a_missing_value_check_is_repeated_if_its_removal_fails() {
         c.disks[2].fail_reads(0, 0);
         assert_eq!(c.live(2, KEY).is_empty(), failing_reads == 0);
         c.run_for(10 * SECOND);
-        assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+        assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     }
     assert!(c.is_gone(KEY));
 }
@@ -449,7 +449,7 @@ fn a_recovering_replica_abstains_from_missing_value_checks() {
 
     c.reconnect(1);
     c.run_for(5 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     c.assert_live(0..3, KEY, &["v"]);
 }
 
@@ -467,16 +467,16 @@ fn a_recovering_replica_confirms_no_tombstones() {
     let from_one = |e: &Envelope| is_exchange(e) && e.involves(1);
     c.run_without(SECOND, from_one);
     assert_eq!(c.counted(2, "LossFound"), 1);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 8);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     let deleted = c.ask(0, delete(KEY).with(w(3)));
     c.run_without(4 * SECOND, from_one);
     assert_eq!(c.answer_to(deleted), Some(&changed()));
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 8);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     for at in [0, 1] {
         assert!(!c.record(at, KEY).tombstones().is_empty(), "n{at}");
     }
     c.run_for(20 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert!(c.is_gone(KEY));
 }
 
@@ -492,12 +492,12 @@ fn writes_succeed_while_a_node_recovers() {
     c.roll_back(2, copy);
     c.reconnect(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 8);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     c.store(0, put("during", "new").with(w(2)));
     assert_eq!(c.live(2, "during"), ["new"]);
     c.reconnect(1);
     c.run_for(3 * SECOND);
-    assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert_eq!(c.live(2, "during"), ["new"]);
     assert_eq!(c.live(2, KEY), ["old"]);
     assert_eq!(c.live(2, "other"), ["v"]);
@@ -605,5 +605,5 @@ fn nothing_is_restored_into_an_old_generation() {
     c.run_without(2 * SECOND, has_dot_statuses);
     c.run_for(2 * SECOND);
     assert_eq!(c.counted(2, "ValueRestored"), 0);
-    assert_eq!(c.nodes[2].stored_in(BUCKET, 0, KEY), None);
+    assert_eq!(c.nodes[2].inspect().stored_in(BUCKET, 0, KEY), None);
 }

@@ -224,7 +224,7 @@ fn replicas_are_compared_while_a_bucket_is_purged() {
     filled.run_until(|c| c.live(1, "key") == ["new"]);
     assert_eq!(filled.c.counted(1, "BucketPurged"), 0);
     filled.run_until(|c| c.counted(1, "BucketPurged") == 1);
-    assert_eq!(filled.c.nodes[1].keys_held(), Some(2));
+    assert_eq!(filled.c.nodes[1].inspect().keys_held(), Some(2));
 }
 
 /// With slices of 8 units, a part of a tree gets detailed sums from 64 keys on. This vnode has 150

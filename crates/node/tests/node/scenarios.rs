@@ -453,7 +453,7 @@ fn a_read_waits_for_lost_replicas_until_its_timeout() {
     assert_eq!(c.answer_to(read), None);
     c.pass(MS);
     assert!(c.timeout(read).timed_out);
-    assert!(c.nodes[0].is_idle());
+    assert!(c.nodes[0].inspect().is_idle());
 }
 
 #[test]

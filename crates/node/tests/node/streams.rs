@@ -56,7 +56,7 @@ fn the_status_counts_all_keys_that_were_copied() {
 fn a_stream_continues_after_a_crash() {
     let mut filled = after_pages(4);
     filled.c.reboot(2);
-    filled.run_until(|c| c.nodes[2].incomplete_vnodes() == 0);
+    filled.run_until(|c| c.nodes[2].inspect().incomplete_vnodes() == 0);
     filled.assert_equal();
     assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
     assert_eq!(filled.c.total("KeyReconciled"), 0);
@@ -82,9 +82,14 @@ fn a_stream_adopts_no_dots() {
     while filled.c.counted(2, "PageStreamed") < 6 {
         filled.c.run_for(SECOND / 200);
     }
-    let seen = |c: &Cluster| -> DotSet { c.nodes[2].seen_of(BUCKET, 0, "key").expect("readable") };
+    let seen = |c: &Cluster| -> DotSet {
+        c.nodes[2]
+            .inspect()
+            .seen_of(BUCKET, 0, "key")
+            .expect("readable")
+    };
     assert!(!seen(&filled.c).contains(foreign(1)));
-    assert_eq!(filled.c.nodes[2].incomplete_vnodes(), 1);
+    assert_eq!(filled.c.nodes[2].inspect().incomplete_vnodes(), 1);
     filled.recover();
     assert!(seen(&filled.c).contains(foreign(1)));
 }
@@ -173,7 +178,7 @@ fn a_purge_keeps_the_sums_of_other_replica_sets() {
     c.run_for(SECOND);
     for at in 0..3 {
         assert_eq!(c.counted(at, "BucketPurged"), 1);
-        assert_eq!(c.nodes[at].keys_held(), Some(KEYS as u64));
+        assert_eq!(c.nodes[at].inspect().keys_held(), Some(KEYS as u64));
     }
 }
 

@@ -26,7 +26,10 @@ fn is_purged(c: &Cluster, nodes: &[usize]) -> bool {
 }
 
 fn seen(c: &Cluster, at: usize) -> DotSet {
-    c.nodes[at].seen_of(BUCKET, 0, KEY).expect("a sound disk")
+    c.nodes[at]
+        .inspect()
+        .seen_of(BUCKET, 0, KEY)
+        .expect("a sound disk")
 }
 
 /// The dots of the values that a node holds as hints.

@@ -332,9 +332,9 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
     c.set_clock_to(0, NOON + 30_000);
     c.settle();
     assert_eq!(c.rows(0, Family::Expiries), 7, "two rows a slice");
-    assert!(!c.nodes[0].is_idle());
+    assert!(!c.nodes[0].inspect().is_idle());
     c.run_in_steps(50 * MS, 5 * MS);
-    assert!(c.nodes[0].is_idle());
+    assert!(c.nodes[0].inspect().is_idle());
     assert_eq!(c.rows(0, Family::Expiries), 0);
     let to_delete = |c: &Cluster| c.disks[0].keys(Family::Tombstones).len();
     assert_eq!(to_delete(&c), 6);

@@ -125,7 +125,7 @@ fn restore_between(c: &mut Cluster, first: Request, second: Request) -> usize {
     c.pass_on_clocks(SECOND / 100);
     c.reconnect(at);
     c.run_without(3 * SECOND, is_exchange);
-    assert!(c.nodes[at].incomplete_vnodes() > 0);
+    assert!(c.nodes[at].inspect().incomplete_vnodes() > 0);
     at
 }
 

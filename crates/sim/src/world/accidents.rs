@@ -243,7 +243,10 @@ impl World {
         }
         let mut slots = self.slots.iter_mut().enumerate();
         slots.all(|(i, slot)| match &mut slot.node {
-            Some(node) => i == victim || (node.is_verified() && node.incomplete_vnodes() == 0),
+            Some(node) => {
+                i == victim
+                    || (node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0)
+            }
             None => i == victim,
         })
     }
@@ -295,14 +298,17 @@ impl World {
             .is_some_and(|node| node.layouts().current != old.layouts().current);
         let (needs_all, old) = (
             has_retired || old.layouts().node(NodeId(victim as u64)).is_none(),
-            old.commits(),
+            old.inspect().commits(),
         );
         let mut others = Vec::from_iter(0..self.slots.len());
         others.retain(|i| *i != victim && (needs_all || slot.monitors(*i)));
         let known = !others.is_empty()
             && others.iter().all(|i| {
                 let disk = self.slots[*i].disk.copy();
-                self.peek(*i, &disk).commits_known_of(NodeId(victim as u64)) > old
+                self.peek(*i, &disk)
+                    .inspect()
+                    .commits_known_of(NodeId(victim as u64))
+                    > old
             });
         if self.now < at + COPY_US_MIN || !known || !self.may_lose(victim) {
             self.slots[victim].copy = Some((at, copy));

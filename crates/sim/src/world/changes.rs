@@ -217,7 +217,7 @@ impl World {
     fn replica_sets(&self) -> Vec<ReplicaSet> {
         let mut all = vec![Properties::default()];
         let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
-        for entry in nodes.flat_map(Node::buckets) {
+        for entry in nodes.flat_map(|node| node.inspect().buckets()) {
             let older = entry.superseded.into_iter().flat_map(|older| older.used);
             all.extend(older.filter_map(|(_, properties)| properties));
             all.extend(entry.properties);
@@ -282,7 +282,8 @@ impl World {
                 .filter_map(|slot| Some((slot.node.as_mut()?, slot.full)));
             let states: Vec<String> = nodes
                 .map(|(node, is_full)| {
-                    let (left, is_verified) = (node.maintenance_left(), node.is_verified());
+                    let (left, is_verified) =
+                        (node.maintenance_left(), node.inspect().is_verified());
                     let known = node.layouts();
                     let changes = known.changes.iter();
                     let changes = changes

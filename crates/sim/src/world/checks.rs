@@ -61,10 +61,13 @@ impl World {
         };
         let mut values = Vec::new();
         for key in self.mix.keys.iter() {
-            if !node.has_corrupt_record(BUCKET, key) {
+            if !node.inspect().has_corrupt_record(BUCKET, key) {
                 continue;
             }
-            let stored = node.stored(BUCKET, key).map(|bytes| Record::decode(&bytes));
+            let stored = node
+                .inspect()
+                .stored(BUCKET, key)
+                .map(|bytes| Record::decode(&bytes));
             let Some(Ok(record)) = stored else { continue };
             let live = record.live().iter().filter(|s| s.expiry.at_ms().is_none());
             values.extend(live.map(|s| (key.clone(), s.range.dot)));
@@ -84,7 +87,10 @@ impl World {
             return;
         };
         for (key, dot) in before {
-            let stored = node.stored(BUCKET, key).map(|bytes| Record::decode(&bytes));
+            let stored = node
+                .inspect()
+                .stored(BUCKET, key)
+                .map(|bytes| Record::decode(&bytes));
             let is_known =
                 |record: &Record| record.find(*dot).is_some() || record.tombstones().contains(*dot);
             if !matches!(&stored, Some(Ok(record)) if is_known(record)) {
@@ -383,7 +389,7 @@ impl World {
     /// The latest generation of the bucket that any node knows of.
     fn generation(&self) -> u32 {
         let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
-        let entries = nodes.flat_map(|node| node.buckets());
+        let entries = nodes.flat_map(|node| node.inspect().buckets());
         let entries = entries.filter(|entry| entry.name == BUCKET);
         entries.map(|entry| entry.generation).max().unwrap_or(0)
     }
@@ -393,14 +399,14 @@ impl World {
     pub(super) fn on_disk(&self, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
         let node = self.peek(i, &self.slots[i].disk);
         let mut all = Record::new();
-        let stored = node.stored_in(BUCKET, generation, key);
+        let stored = node.inspect().stored_in(BUCKET, generation, key);
         for bytes in stored
             .into_iter()
-            .chain(node.hinted_in(BUCKET, generation, key))
+            .chain(node.inspect().hinted_in(BUCKET, generation, key))
         {
             all.merge(&Record::decode(&bytes).ok()?);
         }
-        let seen = node.seen_of(BUCKET, generation, key).ok()?;
+        let seen = node.inspect().seen_of(BUCKET, generation, key).ok()?;
         Some((all, seen))
     }
 }

@@ -136,7 +136,10 @@ impl World {
     /// Checks which nodes refuse to store times. `must_refuse` returns `None` if both are right.
     fn check_clock_faults(&mut self, when: &str, must_refuse: impl Fn(usize) -> Option<bool>) {
         for (i, slot) in self.slots.iter().enumerate() {
-            let fault = slot.node.as_ref().and_then(Node::clock_fault);
+            let fault = slot
+                .node
+                .as_ref()
+                .and_then(|node| node.inspect().clock_fault());
             if must_refuse(i).is_some_and(|must| must != fault.is_some()) {
                 self.violations.push(format!(
                     "{when}, but node {i} has the clock fault {fault:?}"

@@ -87,7 +87,7 @@ impl World {
                 && self.slots[i]
                     .node
                     .as_ref()
-                    .is_some_and(Node::has_prefetched_tombstones);
+                    .is_some_and(|node| node.inspect().has_prefetched_tombstones());
             disk.allow_rereads(!is_new_work || has_requests || resumes);
             if self.now >= cold.aged_at + RECENT_US {
                 cold.aged_at = self.now;

@@ -78,7 +78,7 @@ impl World {
         let members = self.settled_layout.nodes().iter().map(|n| n.id.0 as usize);
         let tables: Vec<_> = members
             .filter_map(|i| self.slots[i].node.as_ref())
-            .map(|node| node.buckets())
+            .map(|node| node.inspect().buckets())
             .collect();
         if tables.windows(2).any(|pair| pair[0] != pair[1]) {
             self.violations
@@ -119,7 +119,7 @@ impl World {
         for i in 0..self.slots.len() {
             let is_idle = |world: &World| {
                 let node = world.slots[i].node.as_ref();
-                node.is_none_or(Node::is_idle)
+                node.is_none_or(|node| node.inspect().is_idle())
             };
             self.run_until(SETTLE_US, CONNECTION_CHECK_US, |world| is_idle(world));
             if let Some(node) = self.slots[i].node.as_ref().filter(|_| !is_idle(self)) {
@@ -150,7 +150,7 @@ impl World {
     fn check_counts(&mut self) {
         for (i, slot) in self.slots.iter().enumerate() {
             let Some(node) = &slot.node else { continue };
-            let (counted, stored) = (node.keys_held(), node.keys_stored());
+            let (counted, stored) = (node.inspect().keys_held(), node.inspect().keys_stored());
             if counted.is_none() || counted != stored {
                 self.violations.push(format!(
                     "node {i} counts {counted:?} keys at rest, but stores {stored:?}"
@@ -168,6 +168,7 @@ impl World {
         for (i, slot) in self.slots.iter().enumerate() {
             let Some(node) = &slot.node else { continue };
             let entry = node
+                .inspect()
                 .buckets()
                 .into_iter()
                 .find(|entry| entry.name == BUCKET);
@@ -187,11 +188,11 @@ impl World {
 
     /// Checks a node that has just started. If it uses stored sums, they must count its keys.
     pub(super) fn check_stored_sums(&mut self, i: usize, node: &Node) {
-        let counted = node.keys_held();
-        if counted.is_some() && !self.may_corrupt() && counted != node.keys_stored() {
+        let counted = node.inspect().keys_held();
+        if counted.is_some() && !self.may_corrupt() && counted != node.inspect().keys_stored() {
             self.violations.push(format!(
                 "node {i} starts with sums of {counted:?} keys, but stores {:?}",
-                node.keys_stored()
+                node.inspect().keys_stored()
             ));
         }
     }
@@ -313,7 +314,8 @@ impl World {
     /// The differences between the replicas of all keys. There are none after convergence.
     pub(super) fn all_differences(&self) -> Vec<String> {
         let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
-        let mut buckets: Vec<BucketEntry> = nodes.flat_map(Node::buckets).collect();
+        let mut buckets: Vec<BucketEntry> =
+            nodes.flat_map(|node| node.inspect().buckets()).collect();
         buckets.sort();
         let keys = self.workloads.iter().flat_map(|workload| workload.keys());
         let differences = keys.flat_map(|(bucket, key)| {
@@ -332,7 +334,11 @@ impl World {
             let Some(node) = &self.slots[replica].node else {
                 continue;
             };
-            let record = match node.stored(bucket, key).map(|b| Record::decode(&b)) {
+            let record = match node
+                .inspect()
+                .stored(bucket, key)
+                .map(|b| Record::decode(&b))
+            {
                 None => Record::new(),
                 Some(Ok(record)) => record,
                 Some(Err(error)) => {
@@ -352,7 +358,7 @@ impl World {
                     range.dot
                 ));
             }
-            let clock = node.clock_of(bucket, key).unwrap_or_default();
+            let clock = node.inspect().clock_of(bucket, key).unwrap_or_default();
             for dot in dots
                 .iter()
                 .filter(|d| bucket == BUCKET && !clock.contains(**d))

@@ -347,7 +347,7 @@ impl World {
     /// The record of a key that a node has just before it gets this write.
     fn stored_by(&self, i: usize, key: &[u8]) -> Option<Record> {
         let key = std::str::from_utf8(key).ok()?;
-        let stored = self.slots[i].node.as_ref()?.stored(BUCKET, key)?;
+        let stored = self.slots[i].node.as_ref()?.inspect().stored(BUCKET, key)?;
         Record::decode(&stored).ok()
     }
 
@@ -403,7 +403,7 @@ impl World {
         let Some(node) = &slot.node else { return };
         let mut keys = self.mix.keys.iter();
         let rows = slot.disk.keys(Family::Records);
-        while let Some(key) = keys.find(|key| node.has_corrupt_record(BUCKET, key)) {
+        while let Some(key) = keys.find(|key| node.inspect().has_corrupt_record(BUCKET, key)) {
             for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {
                 slot.disk.corrupt(Family::Records, row);
             }

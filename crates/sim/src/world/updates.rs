@@ -177,7 +177,7 @@ impl World {
                 let properties = entry.properties.as_ref();
                 properties.is_some_and(|properties| properties.kind == BucketKind::Redis)
             };
-            if node.buckets().into_iter().any(is_unreadable) {
+            if node.inspect().buckets().into_iter().any(is_unreadable) {
                 self.violations.push(format!(
                     "node {i} runs the old version, and got a bucket that needs the new one"
                 ));

@@ -112,7 +112,7 @@ impl Cluster {
 
     /// Whether a replica has no record of a key: no value and no tombstone.
     pub(crate) fn has_nothing(&self, at: usize, key: &str) -> bool {
-        self.nodes[at].stored(BUCKET, key).is_none()
+        self.nodes[at].inspect().stored(BUCKET, key).is_none()
     }
 
     /// Whether all these replicas have this record of a key.
@@ -145,7 +145,10 @@ impl Cluster {
 
     /// The dot clock of the vnode that has [`KEY`].
     pub(crate) fn dot_clock(&self, at: usize) -> DotSet {
-        self.nodes[at].clock_of(BUCKET, KEY).expect("a sound disk")
+        self.nodes[at]
+            .inspect()
+            .clock_of(BUCKET, KEY)
+            .expect("a sound disk")
     }
 
     /// The number of a node's rows in a family, including the rows that are not written yet.
@@ -161,7 +164,7 @@ impl Cluster {
 
     /// Merges a record on a replica and syncs its disk, as if a peer had sent the record earlier.
     pub(crate) fn store_record(&mut self, at: usize, key: &str, record: &Record) {
-        let mut buckets = self.nodes[at].buckets().into_iter();
+        let mut buckets = self.nodes[at].inspect().buckets().into_iter();
         let entry = buckets.find(|entry| entry.name == BUCKET);
         let bucket = BucketId::new(BUCKET, entry.map_or(0, |entry| entry.generation));
         let key_bytes = Bytes::copy_from_slice(key.as_bytes());
@@ -197,7 +200,7 @@ impl Cluster {
 
     /// The record that a node holds as a hint for other nodes.
     pub(crate) fn hinted(&self, at: usize, key: &str) -> Record {
-        let hinted = self.nodes[at].hinted_in(BUCKET, 0, key);
+        let hinted = self.nodes[at].inspect().hinted_in(BUCKET, 0, key);
         hinted.map_or_else(Record::new, |b| {
             Record::decode(&b).expect("a kept record can be read")
         })
@@ -238,9 +241,9 @@ pub(super) fn dots_in(key: &str, context: &Bytes) -> Option<DotSet> {
 /// The record of a key on a node, merged with the node's hints for it.
 fn record_of(node: &Node, key: &str) -> Record {
     let decode = |b: Bytes| Record::decode(&b).expect("a stored record can be read");
-    let stored = node.stored(BUCKET, key).map(decode);
+    let stored = node.inspect().stored(BUCKET, key).map(decode);
     let mut all = stored.unwrap_or_default();
-    if let Some(hinted) = node.hinted_in(BUCKET, 0, key).map(decode) {
+    if let Some(hinted) = node.inspect().hinted_in(BUCKET, 0, key).map(decode) {
         all.merge(&hinted);
     }
     all

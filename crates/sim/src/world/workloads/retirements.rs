@@ -173,7 +173,7 @@ impl Retirements {
         self.races[race].is_dropped = true;
         self.send(world, String::new(), Op::Other, |world, node| {
             let (bucket, action) = (bucket_of(race), BucketAction::Drop);
-            let table = world.slots[node].node.as_ref()?.buckets();
+            let table = world.slots[node].node.as_ref()?.inspect().buckets();
             let exists = table.iter().any(|e| e.name == bucket && e.is_in_use());
             exists.then_some(Request::Bucket(BucketRequest { bucket, action }))
         });
@@ -267,7 +267,11 @@ impl Workload for Retirements {
                 // After a crash, the node may have forgotten the bucket, and used the defaults.
                 let mut nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
                 let bucket = bucket_of(race);
-                if nodes.any(|node| node.stored_in(&bucket, generation, &sent.key).is_some()) {
+                if nodes.any(|node| {
+                    node.inspect()
+                        .stored_in(&bucket, generation, &sent.key)
+                        .is_some()
+                }) {
                     self.races[race].acknowledged.push(sent.key.clone());
                 }
             }

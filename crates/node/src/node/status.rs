@@ -1,36 +1,24 @@
-//! Introspection of a node, for its driver, the simulator's checks, and tests.
+//! The state of a node that its driver reads. `inspector` has what only tests read.
 //!
 //! Nothing here changes what the node decides. [`Node::set_request_log`] only sets what it reports.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_causal::DotSet;
 use quorate_protocol::{
-    BucketEntry, BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply,
-    LayoutRequest, LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply,
+    BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply, LayoutRequest,
+    LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply,
     ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_storage::{Storage, StorageError};
+use quorate_storage::Storage;
 
 use crate::api::{Input, RequestLogConfig};
 use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
-use crate::context::scheduler::Worker as _;
 use crate::node::Node;
-use crate::replica::merkle::sums::is_own_bucket;
-use crate::replica::rows::leaves::{self, Leaf};
 
 impl Node {
-    /// The table of buckets. For tests and for the simulator's checks.
-    #[must_use]
-    pub fn buckets(&self) -> Vec<BucketEntry> {
-        self.cx.buckets.entries()
-    }
-
     /// The number of requests that this node coordinates or forwards right now.
     #[must_use]
     pub fn in_flight(&self) -> usize {
@@ -48,18 +36,6 @@ impl Node {
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.coordinator.is_drained()
-    }
-
-    /// Whether no work is under way or scheduled. Scheduled maintenance and the next comparison of
-    /// bucket tables do not count. For tests.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.coordinator.is_idle()
-            && self.cx.has_no_local()
-            && self.cx.jobs.queue.is_empty()
-            && self.cx.parked.len() == 0
-            && self.sweeper.is_idle()
-            && self.handoff.due_at(&self.cx).is_none()
     }
 
     /// Sets what the driver still waits for before this node can serve requests. `None` for
@@ -156,14 +132,6 @@ impl Node {
         self.cx.replica.disk_lag(self.cx.now)
     }
 
-    /// Whether enough other nodes have reported the commit number that they remember of this node.
-    /// Only then does it know whether its disk was rolled back (rule R2). For the simulator's
-    /// checks.
-    #[must_use]
-    pub fn is_verified(&self) -> bool {
-        self.cx.replica.is_verified()
-    }
-
     /// The storage of this node, for the driver's statistics and for tests.
     #[must_use]
     pub fn storage(&self) -> &dyn Storage {
@@ -191,65 +159,6 @@ impl Node {
     #[must_use]
     pub fn is_loss_recorded(&self) -> bool {
         self.cx.replica.is_loss_recorded()
-    }
-
-    /// The dot clock of the vnode that holds a key. For tests and for the simulator's checks.
-    ///
-    /// # Errors
-    /// If the dot clock cannot be read.
-    pub fn clock_of(&self, bucket: &str, key: &str) -> Result<DotSet, StorageError> {
-        self.cx.replica.clock(self.cx.target(bucket, key).vnode)
-    }
-
-    /// The number of the last commit that is durable enough to be acknowledged. For the simulator's
-    /// checks.
-    #[must_use]
-    pub fn commits(&self) -> u64 {
-        self.cx.replica.commit_report().number
-    }
-
-    /// The highest commit number that this node remembers of another node. For the simulator's
-    /// checks.
-    #[must_use]
-    pub fn commits_known_of(&self, node: NodeId) -> u64 {
-        self.cx.replica.commits_known_of(node)
-    }
-
-    /// The dots that this node has seen for a key, in one generation of its bucket. If a copy of
-    /// such a value arrives late, the node rejects it. For the simulator's checks.
-    ///
-    /// # Errors
-    /// If they cannot be read.
-    pub fn seen_of(
-        &self,
-        bucket: &str,
-        generation: u32,
-        key: &str,
-    ) -> Result<DotSet, StorageError> {
-        let vnode = self.cx.target(bucket, key).vnode;
-        let mut seen = self.cx.replica.seen(vnode)?;
-        let id = BucketId::new(bucket, generation);
-        let replica = &self.cx.replica;
-        seen.join(&replica.residual_tombstones_of(vnode, id, key.as_bytes())?);
-        Ok(seen)
-    }
-
-    /// The encoded record of a key on this replica, if it has one. For tests and for the
-    /// simulator's checks.
-    #[must_use]
-    pub fn stored(&self, bucket: &str, key: &str) -> Option<Bytes> {
-        let generation = self.cx.buckets.entry(bucket).generation;
-        self.stored_in(bucket, generation, key)
-    }
-
-    /// The same for a given generation of the bucket. It uses the bucket's current replica set.
-    #[must_use]
-    pub fn stored_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
-        let target = self.cx.target(bucket, key);
-        let id = BucketId::new(bucket, generation);
-        let replica = &self.cx.replica;
-        let stored = replica.stored_record(target.vnode, id, key.as_bytes())?;
-        Some(stored.encode())
     }
 
     // ---- Status ----
@@ -304,34 +213,16 @@ impl Node {
         self.cx.replica.vnodes_with_tombstones().len()
     }
 
-    /// The number of vnodes of this node that may lack data. They recover after a loss of state,
-    /// are being bootstrapped, or have a corrupt dot clock.
-    #[must_use]
-    pub fn incomplete_vnodes(&self) -> usize {
-        self.count_incomplete(|_| true)
-    }
-
     /// The number of vnodes that recover after a loss of state. Vnodes that are being bootstrapped
     /// do not count.
     pub(crate) fn recovering_vnodes(&self) -> usize {
         self.count_incomplete(|vnode| !self.cx.is_bootstrapping(vnode))
     }
 
-    fn count_incomplete(&self, which: impl Fn(VnodeId) -> bool) -> usize {
+    pub(super) fn count_incomplete(&self, which: impl Fn(VnodeId) -> bool) -> usize {
         let mut own = self.cx.vnodes_in_use();
         own.retain(|vnode| !self.cx.replica.is_complete(*vnode) && which(*vnode));
         own.len()
-    }
-
-    /// The number of keys that have a value on this node, in all buckets except the cluster's own.
-    /// `None` until all of them are counted. Counting takes a moment after a start, after a bucket
-    /// was dropped, and when this node gets more partitions.
-    ///
-    /// A key whose value has expired counts until its record is deleted. In buckets with `lww` or
-    /// CRDTs, a deleted key counts until the stored delete is pruned.
-    #[must_use]
-    pub fn keys_held(&self) -> Option<u64> {
-        self.cx.keys_held()
     }
 
     /// This node's largest partition, as the scrubs since its start found it.
@@ -353,8 +244,7 @@ impl Node {
     }
 
     /// The disk space of expired values that wait for confirmation. `None` if there is none.
-    #[must_use]
-    pub fn expired_space(&self) -> Option<ExpiredSpace> {
+    pub(crate) fn expired_space(&self) -> Option<ExpiredSpace> {
         self.cx.buckets.confirming_expiry().next()?;
         let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
         let space = ExpiredSpace {
@@ -376,32 +266,6 @@ impl Node {
             bucket: self.cx.buckets.name_of(*bucket)?.to_owned(),
             keys: keys.unsigned_abs(),
         })
-    }
-
-    /// The same number, but counted anew from the entries of all Merkle trees on disk. For the
-    /// simulator's checks.
-    #[must_use]
-    pub fn keys_stored(&self) -> Option<u64> {
-        let mut keys = 0;
-        for vnode in self.cx.own_vnodes() {
-            let count = |row: &[u8], _: &[u8]| {
-                let bucket = Leaf::parse(row).map(|leaf| leaf.at.bucket);
-                keys += bucket.map_or(0, |bucket| u64::from(!is_own_bucket(bucket)));
-                ControlFlow::Continue(())
-            };
-            let storage = self.cx.replica.storage();
-            leaves::visit(storage, &leaves::of_vnode(vnode), count).ok()?;
-        }
-        Some(keys)
-    }
-
-    /// Whether this node's record of a key is corrupt or lost, and not repaired yet. For tests and
-    /// for the simulator.
-    #[must_use]
-    pub fn has_corrupt_record(&self, bucket: &str, key: &str) -> bool {
-        let target = self.cx.target(bucket, key);
-        let key = key.as_bytes();
-        self.cx.replica.is_corrupt(target.vnode, target.id, key) != Ok(false)
     }
 
     /// The faults that an operator has to fix: a wall clock that is off, or `secret` files that
@@ -442,20 +306,6 @@ impl Node {
         self.cx.region_links()
     }
 
-    /// The hints that this node holds for a key, as one encoded record. `None` if there are none.
-    /// For tests, and for the simulator's checks.
-    #[must_use]
-    pub fn hinted_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
-        let target = self.cx.target(bucket, key);
-        let hint_targets = self.cx.replica.hint_targets();
-        let bucket = quorate_protocol::BucketId::new(bucket, generation);
-        let record =
-            self.cx
-                .replica
-                .hinted_record(target.vnode, bucket, key.as_bytes(), &hint_targets);
-        record.ok().filter(|r| !r.is_empty()).map(|r| r.encode())
-    }
-
     /// What maintenance still has to do, in words. Empty if it is done. Without new faults and
     /// writes, it must become empty. For the simulator's checks.
     #[must_use]
@@ -483,7 +333,7 @@ impl Node {
                 self.cx.replica.corrupt_key_count()
             ));
         }
-        let incomplete = self.incomplete_vnodes();
+        let incomplete = self.inspect().incomplete_vnodes();
         if incomplete > 0 {
             left.push(format!("is recovering {incomplete} vnodes"));
         }
@@ -509,7 +359,7 @@ impl Node {
         })
     }
 
-    /// The live layouts that this node knows. For tests and for the simulator's checks.
+    /// The live layouts that this node knows.
     #[must_use]
     pub fn layouts(&self) -> &LiveLayouts {
         self.cx.layouts.known()
@@ -554,12 +404,5 @@ impl Node {
             },
             _ => true,
         }
-    }
-
-    /// Describes what is wrong with this node's wall clock, as a sentence without its full stop.
-    /// `None` if nothing is wrong.
-    #[must_use]
-    pub fn clock_fault(&self) -> Option<String> {
-        self.cx.clock_fault()
     }
 }

@@ -1,0 +1,206 @@
+//! The state of a node that only tests and the simulator's checks read.
+
+use std::ops::{ControlFlow, Deref};
+
+use bytes::Bytes;
+use quorate_causal::DotSet;
+use quorate_protocol::{BucketEntry, BucketId, ExpiredSpace};
+use quorate_ring::NodeId;
+use quorate_storage::StorageError;
+
+use crate::api::WorkClass;
+use crate::context::jobs::Job;
+use crate::context::scheduler::Worker as _;
+use crate::node::Node;
+use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::rows::leaves::{self, Leaf};
+
+/// A read-only view of a [`Node`], for tests and the simulator. A driver needs none of its methods.
+/// Some of them read the disk without a prefetch.
+pub struct Inspector<'a>(&'a Node);
+
+impl Node {
+    /// Shows the internal state of this node to a test or to the simulator.
+    #[must_use]
+    pub fn inspect(&self) -> Inspector<'_> {
+        Inspector(self)
+    }
+}
+
+impl Deref for Inspector<'_> {
+    type Target = Node;
+
+    fn deref(&self) -> &Node {
+        self.0
+    }
+}
+
+impl Inspector<'_> {
+    /// The table of buckets.
+    #[must_use]
+    pub fn buckets(&self) -> Vec<BucketEntry> {
+        self.cx.buckets.entries()
+    }
+
+    /// Whether no work is under way or scheduled. Scheduled maintenance and the next comparison of
+    /// bucket tables do not count.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.coordinator.is_idle()
+            && self.cx.has_no_local()
+            && self.cx.jobs.queue.is_empty()
+            && self.cx.parked.len() == 0
+            && self.sweeper.is_idle()
+            && self.handoff.due_at(&self.cx).is_none()
+    }
+
+    /// Whether enough other nodes have reported the commit number that they remember of this node.
+    /// Only then does it know whether its disk was rolled back (rule R2).
+    #[must_use]
+    pub fn is_verified(&self) -> bool {
+        self.cx.replica.is_verified()
+    }
+
+    /// The dot clock of the vnode that holds a key.
+    ///
+    /// # Errors
+    /// If the dot clock cannot be read.
+    pub fn clock_of(&self, bucket: &str, key: &str) -> Result<DotSet, StorageError> {
+        self.cx.replica.clock(self.cx.target(bucket, key).vnode)
+    }
+
+    /// The number of the last commit that is durable enough to be acknowledged.
+    #[must_use]
+    pub fn commits(&self) -> u64 {
+        self.cx.replica.commit_report().number
+    }
+
+    /// The highest commit number that this node remembers of another node.
+    #[must_use]
+    pub fn commits_known_of(&self, node: NodeId) -> u64 {
+        self.cx.replica.commits_known_of(node)
+    }
+
+    /// The dots that this node has seen for a key, in one generation of its bucket. If a copy of
+    /// such a value arrives late, the node rejects it.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn seen_of(
+        &self,
+        bucket: &str,
+        generation: u32,
+        key: &str,
+    ) -> Result<DotSet, StorageError> {
+        let vnode = self.cx.target(bucket, key).vnode;
+        let mut seen = self.cx.replica.seen(vnode)?;
+        let id = BucketId::new(bucket, generation);
+        let replica = &self.cx.replica;
+        seen.join(&replica.residual_tombstones_of(vnode, id, key.as_bytes())?);
+        Ok(seen)
+    }
+
+    /// The encoded record of a key on this replica, if it has one.
+    #[must_use]
+    pub fn stored(&self, bucket: &str, key: &str) -> Option<Bytes> {
+        let generation = self.cx.buckets.entry(bucket).generation;
+        self.stored_in(bucket, generation, key)
+    }
+
+    /// The same for a given generation of the bucket. It uses the bucket's current replica set.
+    #[must_use]
+    pub fn stored_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
+        let target = self.cx.target(bucket, key);
+        let id = BucketId::new(bucket, generation);
+        let replica = &self.cx.replica;
+        let stored = replica.stored_record(target.vnode, id, key.as_bytes())?;
+        Some(stored.encode())
+    }
+
+    /// The hints that this node holds for a key, as one encoded record. `None` if there are none.
+    #[must_use]
+    pub fn hinted_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
+        let target = self.cx.target(bucket, key);
+        let hint_targets = self.cx.replica.hint_targets();
+        let bucket = quorate_protocol::BucketId::new(bucket, generation);
+        let record =
+            self.cx
+                .replica
+                .hinted_record(target.vnode, bucket, key.as_bytes(), &hint_targets);
+        record.ok().filter(|r| !r.is_empty()).map(|r| r.encode())
+    }
+
+    /// Whether this node's record of a key is corrupt or lost, and not repaired yet.
+    #[must_use]
+    pub fn has_corrupt_record(&self, bucket: &str, key: &str) -> bool {
+        let target = self.cx.target(bucket, key);
+        let key = key.as_bytes();
+        self.cx.replica.is_corrupt(target.vnode, target.id, key) != Ok(false)
+    }
+
+    /// The number of vnodes of this node that may lack data. They recover after a loss of state,
+    /// are being bootstrapped, or have a corrupt dot clock.
+    #[must_use]
+    pub fn incomplete_vnodes(&self) -> usize {
+        self.count_incomplete(|_| true)
+    }
+
+    /// The number of keys that have a value on this node, in all buckets except the cluster's own.
+    /// `None` until all of them are counted. Counting takes a moment after a start, after a bucket
+    /// was dropped, and when this node gets more partitions.
+    ///
+    /// A key whose value has expired counts until its record is deleted. In buckets with `lww` or
+    /// CRDTs, a deleted key counts until the stored delete is pruned.
+    #[must_use]
+    pub fn keys_held(&self) -> Option<u64> {
+        self.cx.keys_held()
+    }
+
+    /// The same number, but counted anew from the entries of all Merkle trees on disk.
+    #[must_use]
+    pub fn keys_stored(&self) -> Option<u64> {
+        let mut keys = 0;
+        for vnode in self.cx.own_vnodes() {
+            let count = |row: &[u8], _: &[u8]| {
+                let bucket = Leaf::parse(row).map(|leaf| leaf.at.bucket);
+                keys += bucket.map_or(0, |bucket| u64::from(!is_own_bucket(bucket)));
+                ControlFlow::Continue(())
+            };
+            let storage = self.cx.replica.storage();
+            leaves::visit(storage, &leaves::of_vnode(vnode), count).ok()?;
+        }
+        Some(keys)
+    }
+
+    /// Describes what is wrong with this node's wall clock, as a sentence without its full stop.
+    /// `None` if nothing is wrong.
+    #[must_use]
+    pub fn clock_fault(&self) -> Option<String> {
+        self.cx.clock_fault()
+    }
+
+    /// The disk space of expired values that wait for confirmation. `None` if there is none.
+    #[must_use]
+    pub fn expired_space(&self) -> Option<ExpiredSpace> {
+        self.0.expired_space()
+    }
+
+    /// Whether the node defers background work, because it is overloaded.
+    #[must_use]
+    pub fn defers_work(&self) -> bool {
+        self.cx.scheduler.defers(self.cx.now)
+    }
+
+    /// Whether a step that handles tombstones has prefetched its rows, and waits for the scheduler.
+    #[must_use]
+    pub fn has_prefetched_tombstones(&self) -> bool {
+        let has_tombstones = |job: &Job| match job {
+            Job::Tombstones(..) => true,
+            Job::Merge(_, vnode) => self.anti_entropy.compares_tombstones(*vnode),
+            other => other.class() == WorkClass::TombstoneGc,
+        };
+        let mut jobs = self.cx.jobs.queue.iter();
+        self.gc.has_prefetched()
+            || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
+    }
+}
