@@ -91,7 +91,7 @@ impl Credential {
     ///
     /// # Errors
     /// As [`Credential::check`].
-    pub fn admit(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
+    pub fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
         self.check(request)?;
         if !request.is_write() {
             return Ok(());
@@ -645,7 +645,7 @@ mod tests {
             });
             let mut header = Header::default();
             let ci = table.holder_of_token(&token, 1).unwrap();
-            ci.admit(&mut header, &request).unwrap();
+            ci.authorize(&mut header, &request).unwrap();
             header.limited_to
         };
         assert_eq!(limits(&["cart*"], BucketAction::Drop), ["cart*"]);

@@ -156,17 +156,17 @@ impl RestrictedBackend {
     }
 
     /// Checks a request. Returns the name of its sender, for the audit log.
-    fn admit(&self, header: &mut Header, request: &Request) -> Result<String, Refusal> {
+    fn authorize(&self, header: &mut Header, request: &Request) -> Result<String, Refusal> {
         let Some(credential) = self.credential()? else {
             return Ok("a client without a token".to_owned());
         };
-        credential.admit(header, request)?;
+        credential.authorize(header, request)?;
         Ok(credential.name.clone())
     }
 
     /// Carries out the request, if the token allows it.
     pub(crate) async fn call(&self, mut header: Header, request: Request) -> Answer {
-        match self.admit(&mut header, &request) {
+        match self.authorize(&mut header, &request) {
             Ok(sender) => audit(&sender, &request),
             Err(refusal) => return Answer::Refused(refusal),
         }

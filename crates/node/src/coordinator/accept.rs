@@ -1,4 +1,5 @@
-//! Validation and admission control. A request passes them once, before anything is done for it.
+//! Request validation, with the hard limits on requests under way. A request passes it once, before
+//! anything is done for it.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ pub(crate) const RESERVED_REQUESTS: usize = 16;
 
 impl Coordinator {
     /// Checks a request, and computes its deadline.
-    pub(crate) fn admit(
+    pub(crate) fn validate(
         &self,
         cx: &NodeContext,
         reply_to: ReplyTo,
@@ -88,7 +89,7 @@ impl Coordinator {
         self.bytes_in_flight + read_bytes >= cx.config.limits.requests_bytes_max
     }
 
-    /// Whether a get that has waited for a prefetch finds no memory for its value. Admission could
+    /// Whether a get that has waited for a prefetch finds no memory for its value. Validation could
     /// not count this value, nor those of the other gets that waited.
     pub(crate) fn lacks_room_for_value(&self, cx: &NodeContext, id: RequestId) -> bool {
         let get = self

@@ -5,7 +5,7 @@
 //! module is a sans-IO quorum tally: [`Coordinator`] passes it the replies, and it returns the next
 //! node to ask, or the result. The other files serve all requests:
 //!
-//! - `accept` is admission control, `routing` picks the coordinator, and `terms` resolves R and W.
+//! - `accept` validates requests, `routing` picks the coordinator, and `terms` resolves R and W.
 //! - `locality` keeps a request with a local quorum in its region.
 //! - `waiting` queues requests, also for `ownership` and `reservations`, two mutual exclusions.
 //! - `steps` and `replies` continue and end requests. `answers` builds the answers about keys.

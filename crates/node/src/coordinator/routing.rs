@@ -1,6 +1,6 @@
 //! Request routing: refuses, forwards or coordinates each request of a client.
 //!
-//! A request is admitted once. It may then wait in each [`Stage`]. After every wait, it is routed
+//! A request is validated once. It may then wait in each [`Stage`]. After every wait, it is routed
 //! again by the current layouts, bucket generation, ownership and state of the replica.
 
 use std::sync::Arc;
@@ -47,8 +47,8 @@ impl Coordinator {
             cx.answer(reply_to, Answer::Layouts(Box::new(told)));
             return Ok(());
         }
-        let accepted = self.admit(cx, reply_to, &header, &request)?;
-        self.route(cx, accepted, header, request, Stage::Admission)
+        let accepted = self.validate(cx, reply_to, &header, &request)?;
+        self.route(cx, accepted, header, request, Stage::Validation)
     }
 
     /// Answers a request that could not begin.
@@ -99,7 +99,7 @@ impl Coordinator {
                 _ => {
                     // The prefetch has not ended. The write waits again if it must stay here.
                     if let Some(write) = self.waiting_mut(id) {
-                        write.stage = Stage::Admission;
+                        write.stage = Stage::Validation;
                     }
                     self.resume(cx, id);
                 }
@@ -146,7 +146,7 @@ impl Coordinator {
         if request.is_write() {
             cx.check_schema_for(target.id)?;
         }
-        if matches!(passed, Stage::Admission | Stage::Forwarding)
+        if matches!(passed, Stage::Validation | Stage::Forwarding)
             && let Some(wait) = wait_for_disk(cx, &target, &request)
         {
             return self.park_write(cx, accepted, header, request, wait);

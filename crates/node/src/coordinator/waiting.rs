@@ -1,4 +1,4 @@
-//! The stages of an admitted request before its coordination begins.
+//! The stages of a validated request before its coordination begins.
 //!
 //! *Invariant:* a waiting request has had no effect. It counts against the limits of the node, and
 //! ends with its deadline or its client. The queue of each stage holds only its id.
@@ -19,8 +19,8 @@ use crate::time::Time;
 /// returns to an earlier stage only if its coordinator or owner has changed meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// Validation and admission control (`accept`).
-    Admission,
+    /// The request is checked against all limits (`accept`).
+    Validation,
     /// Other nodes are asked to coordinate (`forward`). The request returns if they refuse.
     Forwarding,
     /// A write waits until its rows are in memory (`context::parked`).

@@ -229,7 +229,7 @@ impl Node {
     ) -> Result<(), Refusal> {
         let accepted = self
             .coordinator
-            .admit(&self.cx, reply_to, header, request)?;
+            .validate(&self.cx, reply_to, header, request)?;
         let Request::Apply(apply) = request else {
             unreachable!("the router passes on only requests that apply a layout");
         };

@@ -56,7 +56,7 @@ fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
     );
 }
 
-/// 160 gets of a value of 8 MiB were all admitted while it was cold, and then took over 1 GiB.
+/// 160 gets of a value of 8 MiB were all accepted while it was cold, and then took over 1 GiB.
 #[test]
 fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
     let mut c = with_a_cold_key(Limits {

@@ -235,7 +235,7 @@ fn other_clients_wait_between_the_read_and_the_write_of_a_reservation() {
 }
 
 #[test]
-fn a_request_that_waits_for_a_reservation_is_admitted_once() {
+fn a_request_that_waits_for_a_reservation_is_validated_once() {
     let mut limits = calm();
     limits.requests_max = 2;
     let mut c = Cluster::for_redis_with(&["here"; 3], limits);

@@ -152,14 +152,14 @@ impl Access {
     }
 
     /// Checks whether the client whose certificate has this name may send a request. See
-    /// [`Credential::admit`].
-    pub(crate) fn admit_client(
+    /// [`Credential::authorize`].
+    pub(crate) fn authorize_client(
         &self,
         name: &str,
         header: &mut Header,
         request: &Request,
     ) -> Result<(), Refusal> {
-        self.check_certificate(name, |credential| credential.admit(header, request))
+        self.check_certificate(name, |credential| credential.authorize(header, request))
     }
 
     /// Checks whether the client whose certificate has this name may exchange messages about the

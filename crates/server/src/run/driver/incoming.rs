@@ -125,11 +125,11 @@ impl Driver {
                 self.keep_readable(name, &mut body);
                 let access = &self.config.access;
                 let requests_max = self.config.http.limits.client_requests_max();
-                let admitted = match self.pending.of_connection(id) < requests_max {
-                    true => access.admit_client(name, &mut header, &body),
+                let allowed = match self.pending.of_connection(id) < requests_max {
+                    true => access.authorize_client(name, &mut header, &body),
                     false => Err(Refusal::Overloaded),
                 };
-                if let Err(refusal) = admitted {
+                if let Err(refusal) = allowed {
                     if refusal == Refusal::Overloaded {
                         self.metrics.shed_early();
                     }

@@ -117,8 +117,8 @@ impl Driver {
             let may_read = |bucket: &String| {
                 let get = Request::Get(Get::new(bucket, "", Options::default()));
                 let access = &self.config.access;
-                let admitted = access.admit_client(client, &mut Header::default(), &get);
-                admitted.is_ok()
+                let allowed = access.authorize_client(client, &mut Header::default(), &get);
+                allowed.is_ok()
             };
             if poll.buckets.iter().any(may_read) {
                 poll.buckets.retain(may_read);
