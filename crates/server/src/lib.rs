@@ -41,7 +41,7 @@ mod run;
 mod setup;
 
 pub use config::{
-    Checked, ConfigError, DiskReserve, Durability, HttpConfig, LogFormat, Network, NodeConfig,
+    Checked, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network, NodeConfig,
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, Distance, REDIS_PORT};
 pub use host::addresses::{host_of, is_loopback};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_server::{HttpConfig, LogFormat, StandaloneGateway};
+use quorate_server::{FrontendConfig, LogFormat, StandaloneGateway};
 use tracing::{info, warn};
 
 use super::server::{KeyFlags, environment};
@@ -40,7 +40,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub(crate) fn run(self) -> Result<(), Failure> {
-        let config = HttpConfig::load(environment(), self.keys.0).map_err(Failure::new)?;
+        let config = FrontendConfig::load(environment(), self.keys.0).map_err(Failure::new)?;
         runtime::block_on(async move {
             let mut stop = std::pin::pin!(runtime::stop_signal()?);
             let mut reload = runtime::reload_signal()?;

@@ -99,11 +99,11 @@ pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
     let needs = Needs::of(config, nodes_on_machine, disk_bytes);
     let sizes = Sizes::choose(Machine::read(), needs);
     let mut config = config.clone();
-    config.http.set_default_memory(sizes.http);
+    config.frontends.set_default_memory(sizes.http);
     Ok(Checked {
         nodes_on_machine,
         sizes,
-        tls: config.http.load_tls(&config.file)?.map(Arc::new),
+        tls: config.frontends.load_tls(&config.file)?.map(Arc::new),
         config,
         own,
         id,
@@ -260,18 +260,18 @@ impl fmt::Display for Checked {
         };
         writeln!(f, "  network      {network}")?;
         let scheme = if self.tls.is_some() { "HTTPS" } else { "HTTP" };
-        let clients = match config.http.access.requires_token {
+        let clients = match config.frontends.access.requires_token {
             true => "clients need a token",
             false => "clients need no token",
         };
-        let listen = config.http.listen;
+        let listen = config.frontends.listen;
         writeln!(f, "  {scheme:<12} listens on {listen} (TCP); {clients}")?;
-        let admin = config.http.admin_listen.unwrap_or(listen);
+        let admin = config.frontends.admin_listen.unwrap_or(listen);
         writeln!(
             f,
             "  metrics      and the routes of administrators are at {admin} (TCP)"
         )?;
-        if let Some(redis) = config.http.redis_listen {
+        if let Some(redis) = config.frontends.redis_listen {
             let tls = match self.tls.is_some() && !redis.ip().is_loopback() {
                 true => "with TLS",
                 false => "without TLS",
@@ -294,8 +294,8 @@ impl fmt::Display for Checked {
         writeln!(
             f,
             "  queues       HTTP bodies {} MiB, responses {} MiB, writes for the disk {} MiB",
-            config.http.limits.body_bytes_max >> 20,
-            config.http.limits.response_memory_max() >> 20,
+            config.frontends.limits.body_bytes_max >> 20,
+            config.frontends.limits.response_memory_max() >> 20,
             self.sizes.disk_backlog >> 20
         )?;
         writeln!(

@@ -9,13 +9,13 @@
 //! Relative paths in the file are relative to the file's directory. All other relative paths are
 //! relative to the current directory.
 //!
-//! A new setting is one row in `table.rs`. If it belongs to the frontends or to backups, `http.rs`
-//! or `backups.rs` also puts it into its group.
+//! A new setting is one row in `table.rs`. If it belongs to the frontends or to backups,
+//! `frontends.rs` or `backups.rs` also puts it into its group.
 
 mod backups;
 mod check;
 mod error;
-mod http;
+mod frontends;
 mod key;
 mod parse;
 mod reserve;
@@ -31,7 +31,7 @@ use std::path::Path;
 pub use backups::BackupConfig;
 pub use check::Checked;
 pub use error::{ConfigError, Origin};
-pub use http::HttpConfig;
+pub use frontends::FrontendConfig;
 pub use key::Key;
 pub use reserve::DiskReserve;
 pub(crate) use shared::settings_of_nodes;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::key::{Form, Key, Scope};
-use super::{ConfigError, HttpConfig, KEYS, NodeConfig, Origin};
+use super::{ConfigError, FrontendConfig, KEYS, NodeConfig, Origin};
 
 /// Where a gateway without a node listens by default. The ports of `quorate dev` are different.
 const GATEWAY_LISTEN: &str = "127.0.0.1:8000";
@@ -103,12 +103,12 @@ fn check_unique_settings(nodes: &[Settings]) -> Result<(), ConfigError> {
 pub(super) fn load_http(
     env: impl IntoIterator<Item = (String, String)>,
     overrides: BTreeMap<String, String>,
-) -> Result<HttpConfig, ConfigError> {
+) -> Result<FrontendConfig, ConfigError> {
     let listen = Setting::new("http_listen", GATEWAY_LISTEN, &Origin::Flag);
     let mut settings = BTreeMap::from([("http_listen", listen)]);
     override_settings(&mut settings, env, overrides)?;
     let path = Path::new("");
-    Values { path, settings }.http()
+    Values { path, settings }.frontends()
 }
 
 /// Adds the settings from the environment, and then those from flags.

@@ -11,7 +11,9 @@ use super::parse::{
     self, address, collector, host_name, network, path, public_address, text, web_origin,
 };
 use super::sources::Values;
-use super::{BackupConfig, ConfigError, DiskReserve, Durability, HttpConfig, LogFormat, Network};
+use super::{
+    BackupConfig, ConfigError, DiskReserve, Durability, FrontendConfig, LogFormat, Network,
+};
 use crate::host::experiments::ExperimentClient;
 use crate::host::neighbours::Neighbours;
 
@@ -26,7 +28,7 @@ const MEMORY_BYTES_MIN: usize = 128 << 20;
 ///
 /// A row has the key, its type, a function of [`parse`], a [`Scope`], a default unless the key is
 /// required, and the help text. `key: Type` becomes a field of [`NodeConfig`]. `key -> Type` gets
-/// only the method, which [`HttpConfig`] or [`BackupConfig`] calls.
+/// only the method, which [`FrontendConfig`] or [`BackupConfig`] calls.
 ///
 /// In a file, a key is a boolean if its function is `flag`, and may be a list if it is `list`.
 macro_rules! settings {
@@ -56,8 +58,8 @@ macro_rules! settings {
             $($(#[doc = $help] pub $key: $field,)?)*
             /// The file it was read from.
             pub file: PathBuf,
-            /// How the node serves HTTP.
-            pub http: HttpConfig,
+            /// How the node serves HTTP and Redis clients.
+            pub frontends: FrontendConfig,
             /// How the node makes backups. `None` if it makes none.
             pub backups: Option<BackupConfig>,
             /// The maximum size of the block cache if it follows from the memory.
@@ -85,7 +87,7 @@ macro_rules! settings {
                     // `identity` names `$field`, so that only the rows with a field are repeated.
                     $($($key: std::convert::identity::<$field>(self.$key()?),)?)*
                     file: self.path.to_owned(),
-                    http: self.http()?,
+                    frontends: self.frontends()?,
                     backups: self.backups()?,
                     auto_cache_bytes_max: usize::MAX,
                     test_interval: None,

@@ -114,7 +114,7 @@ pub enum DevError {
         "{node}: TCP {address} is in use already: stop the process that holds it (`ss -tlpn` names \
          it), or give another with --http-port or --redis-port"
     )]
-    HttpPort {
+    TcpPort {
         /// The node's name.
         node: String,
         /// The address.
@@ -230,7 +230,7 @@ impl DevCluster {
             }
             let file = dir.join(format!("{}.toml", spec.name));
             let mut config = NodeConfig::load(&file, [], overrides)?;
-            config.http.adds_ipv6_loopback = true;
+            config.frontends.adds_ipv6_loopback = true;
             config.auto_cache_bytes_max = BLOCK_CACHE_BYTES_MAX;
             config.experiments = Some(ExperimentClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
@@ -238,8 +238,8 @@ impl DevCluster {
         let running = RunningNodes::start(configs.clone()).map_err(start_error)?;
         for (config, node) in configs.iter_mut().zip(running.iter()) {
             // The system may have chosen the port.
-            config.http.listen = node.http_addr();
-            config.http.redis_listen = node.redis_addr();
+            config.frontends.listen = node.http_addr();
+            config.frontends.redis_listen = node.redis_addr();
         }
         let nodes: Vec<DevNode> = running
             .iter()
@@ -383,8 +383,8 @@ fn is_free(port: u16) -> bool {
 /// An HTTP port can be chosen on the command line, so the error names the option.
 fn start_error(NodeStartError { node, source }: NodeStartError) -> DevError {
     match source {
-        StartError::Http { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
-            DevError::HttpPort { node, address }
+        StartError::Tcp { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
+            DevError::TcpPort { node, address }
         }
         source => DevError::Start { node, source },
     }

@@ -1,4 +1,4 @@
-//! Connects the HTTP gateway to the node in this process.
+//! Connects the frontends for HTTP and Redis clients to the node in this process.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -9,7 +9,7 @@ use quorate_protocol::{Answer, Flow, Header, QuorumTimeout, Refusal, Request};
 use tokio::sync::oneshot;
 
 use super::access::Access;
-use super::event::{Event, Events, HttpRequest};
+use super::event::{Event, Events, FrontendRequest};
 use super::full_flows::FullFlows;
 use crate::host::experiments::ExperimentClient;
 use crate::observe::metrics::Metrics;
@@ -57,13 +57,13 @@ impl LocalNode {
         origin: Option<Origin>,
     ) -> Answer {
         let is_exempt = origin.is_none() || matches!(request, Request::Status);
-        let Some(slot) = self.events.reserve_http_slot(is_exempt) else {
+        let Some(slot) = self.events.reserve_frontend_slot(is_exempt) else {
             self.metrics.shed_early();
             return Answer::Refused(Refusal::Overloaded);
         };
         let read_only = !request.is_write();
         let (answer_to, answer) = oneshot::channel();
-        let http = HttpRequest {
+        let asked = FrontendRequest {
             since: Instant::now(),
             header,
             request,
@@ -71,7 +71,7 @@ impl LocalNode {
             origin,
             _slot: slot,
         };
-        if !self.events.push(Event::Http(Box::new(http))) {
+        if !self.events.push(Event::Frontend(Box::new(asked))) {
             return Answer::Refused(Refusal::Draining);
         }
         // If the node shuts down before it answers, the outcome is unknown.

@@ -14,10 +14,10 @@ use quorate_transport::{CloseReason, Identity, Sender};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// The maximum number of HTTP requests in the queue. The driver empties the queue in each
+/// The maximum number of frontend requests in the queue. The driver empties the queue in each
 /// iteration, so the queue is this long only if the driver is far behind. Further requests are
 /// refused at once.
-const HTTP_WAITING_MAX: usize = 4096;
+const FRONTEND_WAITING_MAX: usize = 4096;
 
 /// Identifies a connection within one run of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -58,8 +58,8 @@ pub(crate) enum Event {
     Commit(CommitEvent),
     /// The storage has read rows for which the core waits.
     Prefetched,
-    /// The gateway received an HTTP request.
-    Http(Box<HttpRequest>),
+    /// A frontend has a request for an HTTP or Redis client, or the node itself has one.
+    Frontend(Box<FrontendRequest>),
     /// A connection was opened.
     Opened(ConnectionId, Direction, Sender),
     /// Frames arrived on a connection at the given time. Dropping the permit frees their room in
@@ -87,16 +87,16 @@ impl Event {
     /// When a request or a message has arrived.
     pub(crate) fn arrived(&self) -> Option<Instant> {
         match self {
-            Event::Http(request) => Some(request.since),
+            Event::Frontend(request) => Some(request.since),
             Event::Frames(_, _, since, _) => Some(*since),
             _ => None,
         }
     }
 }
 
-/// A request from the gateway, with the channel for its answer.
+/// A request from a frontend, with the channel for its answer.
 #[derive(Debug)]
-pub(crate) struct HttpRequest {
+pub(crate) struct FrontendRequest {
     /// When the request arrived.
     pub(crate) since: Instant,
     pub(crate) header: Header,
@@ -107,14 +107,14 @@ pub(crate) struct HttpRequest {
     /// must still learn which credentials were revoked.
     pub(crate) origin: Option<Origin>,
     /// Dropping it decrements the number of waiting requests.
-    pub(crate) _slot: HttpSlot,
+    pub(crate) _slot: FrontendSlot,
 }
 
 /// Counts one waiting request until it is dropped.
 #[derive(Debug)]
-pub(crate) struct HttpSlot(Arc<AtomicUsize>);
+pub(crate) struct FrontendSlot(Arc<AtomicUsize>);
 
-impl Drop for HttpSlot {
+impl Drop for FrontendSlot {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -130,7 +130,7 @@ pub(crate) struct Events {
     /// stops reading, and QUIC slows the senders down.
     room: Arc<Semaphore>,
     room_max: u32,
-    http_waiting: Arc<AtomicUsize>,
+    frontend_waiting: Arc<AtomicUsize>,
     connections: Arc<AtomicU64>,
 }
 
@@ -144,7 +144,7 @@ impl Events {
             queue,
             room: Arc::new(Semaphore::new(room_max as usize)),
             room_max,
-            http_waiting: Arc::default(),
+            frontend_waiting: Arc::default(),
             connections: Arc::default(),
         };
         (sender, events)
@@ -170,11 +170,11 @@ impl Events {
         self.push(Event::Frames(id, frames, since, room))
     }
 
-    /// Reserves a place for one more HTTP request. `None` if too many are waiting. An exempt
+    /// Reserves a place for one more frontend request. `None` if too many are waiting. An exempt
     /// request always gets a place.
-    pub(crate) fn reserve_http_slot(&self, is_exempt: bool) -> Option<HttpSlot> {
-        let slot = HttpSlot(self.http_waiting.clone());
-        let before = self.http_waiting.fetch_add(1, Ordering::Relaxed);
-        (is_exempt || before < HTTP_WAITING_MAX).then_some(slot)
+    pub(crate) fn reserve_frontend_slot(&self, is_exempt: bool) -> Option<FrontendSlot> {
+        let slot = FrontendSlot(self.frontend_waiting.clone());
+        let before = self.frontend_waiting.fetch_add(1, Ordering::Relaxed);
+        (is_exempt || before < FRONTEND_WAITING_MAX).then_some(slot)
     }
 }

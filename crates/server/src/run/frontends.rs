@@ -1,4 +1,4 @@
-//! Serves HTTP.
+//! Serves HTTP and Redis clients.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::start_error::StartError;
-use crate::config::HttpConfig;
+use crate::config::FrontendConfig;
 use crate::host::addresses::bindable;
 use crate::observe::metrics::FrontendStats;
 
@@ -33,7 +33,7 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    pub(crate) fn bind(config: &HttpConfig) -> Result<Listeners, StartError> {
+    pub(crate) fn bind(config: &FrontendConfig) -> Result<Listeners, StartError> {
         let listen_if_set = |at: Option<SocketAddr>| at.map(|at| listen(at, config)).transpose();
         Ok(Listeners {
             clients: listen(config.listen, config)?,
@@ -65,11 +65,10 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(4096)
 }
 
-fn listen(address: SocketAddr, config: &HttpConfig) -> Result<Listener, StartError> {
+fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, StartError> {
     let address = bindable(address);
     let bound = bind(address);
-    let mut listener =
-        Listener::from(bound.map_err(|source| StartError::Http { address, source })?);
+    let mut listener = Listener::from(bound.map_err(|source| StartError::Tcp { address, source })?);
     if config.adds_ipv6_loopback
         && let Ok(bound) = listener.local_addr()
     {
@@ -90,7 +89,7 @@ fn listen(address: SocketAddr, config: &HttpConfig) -> Result<Listener, StartErr
 /// Serves HTTP and Redis clients in a task of its own until `closes` is true.
 pub(crate) fn spawn(
     listeners: Listeners,
-    config: &HttpConfig,
+    config: &FrontendConfig,
     tls: Option<Arc<Tls>>,
     backend: Arc<dyn Backend>,
     stats: &FrontendStats,

@@ -96,13 +96,13 @@ impl RunningNode {
         let nodes = config.neighbours.as_ref().map_or(1, |all| all.count);
         config.nodes_in_process = nodes;
         let files = OpenFiles::of(limit, nodes);
-        let connections_max = &mut config.http.limits.connections_max;
+        let connections_max = &mut config.frontends.limits.connections_max;
         *connections_max = files.http.min(*connections_max);
         let (name, has_neighbours) = (config.name.clone(), nodes > 1);
         let configured = Addresses {
             quic: config.quic_listen,
-            http: config.http.listen,
-            redis: config.http.redis_listen,
+            http: config.frontends.listen,
+            redis: config.frontends.redis_listen,
         };
         let (events, queue) = Events::new(max_frame(&config));
         let (report, started) = sync_channel(1);
@@ -270,8 +270,8 @@ fn run(
         if let Some(Addresses { quic, http, redis }) = started {
             // Keep the ports at which others know this node, even if the system had chosen them.
             config.quic_listen.set_port(quic.port());
-            config.http.listen.set_port(http.port());
-            config.http.redis_listen = redis;
+            config.frontends.listen.set_port(http.port());
+            config.frontends.redis_listen = redis;
         }
     }
 }
@@ -286,7 +286,7 @@ fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartE
                                     with the previous one");
             // It has the ports of the first start.
             let mut config = config.clone();
-            config.http.set_default_memory(before.sizes.http);
+            config.frontends.set_default_memory(before.sizes.http);
             Ok(Checked { config, ..before })
         }
         (checked, _) => Ok(checked?),
@@ -299,9 +299,9 @@ fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartE
 /// its neighbours. But if the first start shows a mistake in how the process was started, that is
 /// reported to whoever starts it.
 fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> bool {
-    use StartError::{Http, Internal, Open, OpenFiles, Quic};
+    use StartError::{Internal, Open, OpenFiles, Quic, Tcp};
     // For example, a port is occupied.
-    let is_of_process = matches!(error, Quic(_) | Http { .. } | Internal(_));
+    let is_of_process = matches!(error, Quic(_) | Tcp { .. } | Internal(_));
     match is_first {
         true => {
             let is_in_use = matches!(error, Open(OpenError::InUse { .. }) | OpenFiles { .. });
@@ -348,11 +348,11 @@ fn run_once(
         let address = bindable(config.quic_listen);
         let tuning = tuning(checked, network);
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
-        let http = Listeners::bind(&config.http)?;
+        let listeners = Listeners::bind(&config.frontends)?;
         let addresses = Addresses {
             quic: endpoint.local_addr(),
-            http: http.local_addr().map_err(|e| internal(&e))?,
-            redis: http.redis_addr().map_err(|e| internal(&e))?,
+            http: listeners.local_addr().map_err(|e| internal(&e))?,
+            redis: listeners.redis_addr().map_err(|e| internal(&e))?,
         };
         announce(checked, addresses);
         let _ = report.try_send(Ok(addresses));
@@ -363,7 +363,7 @@ fn run_once(
         let sockets = Sockets {
             endpoint,
             acceptor,
-            http,
+            listeners,
         };
         let core = Core {
             node,
@@ -377,7 +377,7 @@ fn run_once(
 
 fn core_config(checked: &Checked, unclean: bool) -> Config {
     let Checked { config, sizes, .. } = checked;
-    let responses = config.http.limits.response_memory_max();
+    let responses = config.frontends.limits.response_memory_max();
     let usual = Limits::default();
     let interval = |usual| config.test_interval.unwrap_or(usual);
     Config {
@@ -467,7 +467,7 @@ fn announce(checked: &Checked, addresses: Addresses) {
         node = config.name,
         %quic,
         %http,
-        admin = config.http.admin_listen.map(tracing::field::display),
+        admin = config.frontends.admin_listen.map(tracing::field::display),
         redis = redis.map(tracing::field::display),
         data_dir = %config.data_dir.display(),
         durability = ?config.durability,
@@ -490,7 +490,7 @@ struct Core {
 struct Sockets {
     endpoint: Endpoint,
     acceptor: Acceptor,
-    http: Listeners,
+    listeners: Listeners,
 }
 
 /// Runs all tasks of a node until it is asked to stop, and shuts them down in order. Returns
@@ -505,7 +505,7 @@ async fn serve(
     let Sockets {
         endpoint,
         acceptor,
-        http,
+        listeners,
     } = sockets;
     let Core {
         node,
@@ -642,10 +642,16 @@ async fn serve(
     let own_node = backend.clone();
     let ask = async move |header, request| own_node.ask(header, request, None).await;
     tasks.spawn(access_reader.run(ask));
-    let (close_http, closes) = watch::channel(false);
+    let (close_frontends, closes) = watch::channel(false);
     let tls = checked.tls.clone();
-    let mut gateway =
-        frontends::spawn(http, &config.http, tls, Arc::new(backend), &traffic, closes);
+    let mut gateway = frontends::spawn(
+        listeners,
+        &config.frontends,
+        tls,
+        Arc::new(backend),
+        &traffic,
+        closes,
+    );
     let check_https = Arc::new(Notify::new());
     tasks.spawn(frontends::keep_certificate_current(
         own.name.clone(),
@@ -659,7 +665,7 @@ async fn serve(
         roster,
         layout_members,
         local_info,
-        http: config.http.clone(),
+        frontends: config.frontends.clone(),
         slow_request: config.slow_request,
         notify_backlog_bytes: config.notify_backlog_bytes,
         keep_alive: tuning.keep_alive,
@@ -679,7 +685,7 @@ async fn serve(
     let run = driver.run(queue, || {
         // Refuse new connections. Serve the existing ones until the end.
         accepting.abort();
-        close_http.send_replace(true);
+        close_frontends.send_replace(true);
     });
     tokio::select! {
         () = run => {}
@@ -724,12 +730,14 @@ async fn serve(
     }
 }
 
-/// Refuses the HTTP requests that are still in the queue after the driver has ended. Nothing was
+/// Refuses the frontend requests that are still queued after the driver has ended. Nothing was
 /// done for them. If the node is asked to stop in the meantime, it does not reopen its database.
 async fn refuse(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
     while let Some(event) = queue.recv().await {
         match event {
-            Event::Http(http) => drop(http.answer_to.send(Answer::Refused(Refusal::Draining))),
+            Event::Frontend(asked) => {
+                drop(asked.answer_to.send(Answer::Refused(Refusal::Draining)))
+            }
             Event::Stop => *reopens = false,
             _ => {}
         }

@@ -19,7 +19,7 @@ use super::access::{Access, AccessReader};
 use super::backend::Readiness;
 use super::frontends::{self, Listeners};
 use super::start_error::StartError;
-use crate::config::HttpConfig;
+use crate::config::FrontendConfig;
 use crate::host::open_files::{self, OpenFiles};
 use crate::observe::metrics::{FrontendStats, GatewayMetrics};
 
@@ -49,7 +49,7 @@ impl StandaloneGateway {
     /// # Errors
     ///
     /// [`StartError`] if the certificate for HTTPS cannot be used, or an address is in use.
-    pub async fn start(mut config: HttpConfig) -> Result<Self, StartError> {
+    pub async fn start(mut config: FrontendConfig) -> Result<Self, StartError> {
         let tls = config.load_tls("the flags of `quorate gateway`".as_ref())?;
         let tls = tls.map(Arc::new);
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;

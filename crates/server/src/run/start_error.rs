@@ -44,9 +44,9 @@ pub enum StartError {
     /// The node cannot listen on its QUIC port.
     #[error(transparent)]
     Quic(#[from] BindError),
-    /// The node cannot listen on its HTTP port.
-    #[error("{}", http_error(.address, .source))]
-    Http {
+    /// The node cannot listen on a port for HTTP or Redis clients.
+    #[error("{}", tcp_error(.address, .source))]
+    Tcp {
         /// The address.
         address: SocketAddr,
         /// The error of the operating system.
@@ -60,7 +60,7 @@ pub enum StartError {
     Panic(String),
 }
 
-pub(crate) fn http_error(address: &SocketAddr, source: &io::Error) -> String {
+pub(crate) fn tcp_error(address: &SocketAddr, source: &io::Error) -> String {
     match source.kind() {
         io::ErrorKind::AddrInUse => format!(
             "TCP {address} is in use already: stop the process that holds it (`ss -tlpn` names \

@@ -233,8 +233,11 @@ fn the_routes_of_administrators_stay_on_this_machine_by_default() {
     let (_dir, report) = made(1);
     let admin = |given: &[(&str, &str)]| {
         let given = [given, &[("http_insecure", "true")]].concat();
-        let http = load_with(&report.nodes[0].config, &given).unwrap().http;
-        http.admin_listen.map(|address| address.to_string())
+        let config = load_with(&report.nodes[0].config, &given).unwrap();
+        config
+            .frontends
+            .admin_listen
+            .map(|address| address.to_string())
     };
     assert_eq!(admin(&[]), None, "http_listen is a loopback address");
     let open = ("http_listen", "0.0.0.0:7401");

@@ -101,8 +101,11 @@ fn a_new_node_is_not_more_open_than_the_others() {
     add(1, "http_authentication = \"token\"\nmax_siblings = 8");
     let admitted = admit(&cluster, &AdmitOptions::default()).unwrap();
     let config = load(&admitted.config);
-    assert!(config.http.access.requires_token, "one node needs tokens");
-    assert_eq!(config.http.access.hosts, ["a.lan", "b"]);
+    assert!(
+        config.frontends.access.requires_token,
+        "one node needs tokens"
+    );
+    assert_eq!(config.frontends.access.hosts, ["a.lan", "b"]);
     assert_eq!(config.max_siblings, 8);
     let text = std::fs::read_to_string(&admitted.config).unwrap();
     assert!(!text.contains("http_insecure"), "{text}");

@@ -147,7 +147,7 @@ impl Driver {
         self.metrics.hints(&pending);
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
-        let serves_redis = self.config.http.redis_listen.is_some();
+        let serves_redis = self.config.frontends.redis_listen.is_some();
         let (now, clock_ms) = wall_clock::read(|| self.now(), || UNIX_EPOCH.elapsed().ok());
         let host = HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),

@@ -124,7 +124,7 @@ impl Driver {
             ) if !header.forwarded => {
                 self.keep_readable(name, &mut body);
                 let access = &self.config.access;
-                let requests_max = self.config.http.limits.client_requests_max();
+                let requests_max = self.config.frontends.limits.client_requests_max();
                 let allowed = match self.pending.of_connection(id) < requests_max {
                     true => access.authorize_client(name, &mut header, &body),
                     false => Err(Refusal::Overloaded),

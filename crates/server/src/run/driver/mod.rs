@@ -30,10 +30,10 @@ use super::access::Access;
 use super::backend::Readiness;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
-use super::event::{Event, HttpRequest};
+use super::event::{Event, FrontendRequest};
 use super::full_flows::FullFlows;
 use super::peers::gossip::LocalInfo;
-use crate::config::HttpConfig;
+use crate::config::FrontendConfig;
 use crate::host::neighbours::Neighbours;
 use crate::levels::levels;
 use crate::observe::metrics::{Metrics, Report as _};
@@ -108,8 +108,8 @@ pub(crate) struct DriverConfig {
     /// The version of the latest layout, and this node's address in it. The gossip task subscribes
     /// to them.
     pub(crate) local_info: watch::Sender<LocalInfo>,
-    /// How the node serves HTTP. Its limit on the requests of one client also applies to QUIC.
-    pub(crate) http: HttpConfig,
+    /// The settings of the frontends. Their limit on the requests of a client also applies to QUIC.
+    pub(crate) frontends: FrontendConfig,
     /// Requests that take longer than this are logged.
     pub(crate) slow_request: Option<Duration>,
     /// The memory for the notifications of this node, in bytes.
@@ -198,7 +198,7 @@ pub(crate) struct Driver {
     metrics: Arc<Metrics>,
     slow_log: SlowLog,
     health: HealthLog,
-    /// When the requests of HTTP clients that are gone were last ended.
+    /// When the requests of frontend clients that are gone were last ended.
     swept: Instant,
     /// Whether storage has finished tickets in this iteration. The core is told once, because it
     /// then looks at all parked requests.
@@ -472,16 +472,16 @@ impl Driver {
                     }
                 }
             }
-            Event::Http(http) => {
-                let HttpRequest {
+            Event::Frontend(asked) => {
+                let FrontendRequest {
                     since,
                     header,
                     request,
                     answer_to,
                     origin,
                     _slot,
-                } = *http;
-                let answer_to = AnswerTo::Http {
+                } = *asked;
+                let answer_to = AnswerTo::Frontend {
                     answer_to,
                     is_own: origin.is_none(),
                 };

@@ -68,7 +68,7 @@ impl Driver {
     pub(super) fn on_notify_request(&mut self, answer_to: AnswerTo, request: NotifyRequest) {
         let node = request.node;
         let answer_to = match (answer_to, self.connections.dialled(node)) {
-            (AnswerTo::Http { answer_to, .. }, Some(connection)) => {
+            (AnswerTo::Frontend { answer_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, answer_to);
                 let message = Message::Request(id, Header::default(), Request::Notify(request));
                 self.await_answer(node, &message);

@@ -31,9 +31,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of the answer.
 pub(super) enum AnswerTo {
-    Http {
+    Frontend {
         answer_to: oneshot::Sender<Answer>,
-        /// Whether the node itself asks. See [`HttpRequest`](crate::run::event::HttpRequest).
+        /// Whether the node itself asks.
+        /// See [`FrontendRequest`](crate::run::event::FrontendRequest).
         is_own: bool,
     },
     Client {
@@ -44,9 +45,9 @@ pub(super) enum AnswerTo {
 }
 
 impl AnswerTo {
-    /// Whether it is an HTTP client that is gone.
+    /// Whether it is a frontend client that is gone.
     fn is_abandoned(&self) -> bool {
-        matches!(self, AnswerTo::Http { answer_to, .. } if answer_to.is_closed())
+        matches!(self, AnswerTo::Frontend { answer_to, .. } if answer_to.is_closed())
     }
 }
 
@@ -69,7 +70,7 @@ pub(super) struct NewRequest {
     since: Instant,
     /// How long it may wait in all. `None` if it is exempt from admission control.
     wait_max: Option<Duration>,
-    is_http: bool,
+    is_from_frontend: bool,
 }
 
 /// All requests of clients of this node that have no answer yet.
@@ -137,11 +138,11 @@ impl PendingRequests {
                 request,
                 ..
             } => *connection == id && is_wanted(*request),
-            AnswerTo::Http { .. } => false,
+            AnswerTo::Frontend { .. } => false,
         })
     }
 
-    /// Removes the requests of HTTP clients that are gone.
+    /// Removes the requests of frontend clients that are gone.
     fn remove_abandoned(&mut self) -> BTreeSet<Caller> {
         self.remove_all(AnswerTo::is_abandoned)
     }
@@ -165,7 +166,7 @@ impl PendingRequests {
 }
 
 impl Driver {
-    /// Ends the requests of HTTP clients that have closed their connections.
+    /// Ends the requests of frontend clients that have closed their connections.
     pub(super) fn end_abandoned_requests(&mut self) {
         self.swept = Instant::now();
         let abandoned = self.pending.remove_abandoned();
@@ -187,12 +188,12 @@ impl Driver {
         if let Request::Notify(notify) = request {
             return self.on_notify_request(answer_to, notify);
         }
-        let is_half_full = self.pending.len() >= self.config.http.limits.requests_max / 2;
+        let is_half_full = self.pending.len() >= self.config.frontends.limits.requests_max / 2;
         if is_half_full && self.swept.elapsed() >= SWEEP_INTERVAL {
             self.end_abandoned_requests();
         }
-        let is_own = matches!(answer_to, AnswerTo::Http { is_own: true, .. });
-        let is_http = matches!(answer_to, AnswerTo::Http { is_own: false, .. });
+        let is_own = matches!(answer_to, AnswerTo::Frontend { is_own: true, .. });
+        let is_from_frontend = matches!(answer_to, AnswerTo::Frontend { is_own: false, .. });
         if !is_own {
             self.metrics.asked(&request);
         }
@@ -209,7 +210,7 @@ impl Driver {
             request,
             since,
             wait_max: demand.map(|_| QUEUE_TIME_MAX),
-            is_http,
+            is_from_frontend,
         };
         let Some(demand) = demand else {
             return self.begin(new);
@@ -310,7 +311,7 @@ impl Driver {
             request,
             since,
             wait_max,
-            is_http,
+            is_from_frontend,
         } = new;
         let waited = since.elapsed();
         let is_late = wait_max.is_some_and(|most| waited > most);
@@ -321,8 +322,8 @@ impl Driver {
         // Values stay in memory until their clients have received them. So refuse a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
-        let response_bytes_max = self.config.http.limits.response_memory_max();
-        header.is_http_get = is_http && is_get;
+        let response_bytes_max = self.config.frontends.limits.response_memory_max();
+        header.is_http_get = is_from_frontend && is_get;
         let read_bytes = self.node.storage().read_bytes_in_use();
         let is_memory_full = header.is_http_get && read_bytes >= response_bytes_max;
         if is_late || is_memory_full || !deduct_queue_time(&mut header, waited) {
@@ -354,7 +355,7 @@ impl Driver {
         }
         match waiting.answer_to {
             // The client may be gone.
-            AnswerTo::Http { answer_to, .. } => drop(answer_to.send(answer)),
+            AnswerTo::Frontend { answer_to, .. } => drop(answer_to.send(answer)),
             AnswerTo::Client {
                 connection,
                 request,

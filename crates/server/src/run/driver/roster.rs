@@ -98,7 +98,7 @@ impl Driver {
 
     /// What this node still waits for after its start, apart from what the core knows.
     fn awaited(&self) -> Option<String> {
-        if self.config.http.access.requires_token && !self.config.access.is_loaded() {
+        if self.config.frontends.access.requires_token && !self.config.access.is_loaded() {
             return Some("reading the credentials of the clients".to_owned());
         }
         if !self.is_starting {

@@ -1,4 +1,4 @@
-//! The configuration of HTTP.
+//! The configuration of the frontends for HTTP and Redis clients.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +15,7 @@ const ADMIN_PORT_OFFSET: u16 = 1000;
 
 /// How a node or a gateway serves HTTP and Redis clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct HttpConfig {
+pub struct FrontendConfig {
     /// The TCP address for clients.
     pub listen: SocketAddr,
     /// The TCP address for the routes of administrators. `None` if `listen` serves them.
@@ -40,7 +40,7 @@ pub struct HttpConfig {
     response_bytes_max: Option<usize>,
 }
 
-impl HttpConfig {
+impl FrontendConfig {
     /// Reads the settings of a gateway without a node: the `QUORATE_…` variables in `env`, then
     /// `overrides`, which maps keys to values as given by flags.
     ///
@@ -82,7 +82,7 @@ impl HttpConfig {
 
 impl Values<'_> {
     /// Parses all settings of HTTP.
-    pub(super) fn http(&self) -> Result<HttpConfig, ConfigError> {
+    pub(super) fn frontends(&self) -> Result<FrontendConfig, ConfigError> {
         let certificate = self.http_certificate()?;
         let key = self.http_key()?;
         if certificate.is_some() != key.is_some() {
@@ -106,7 +106,7 @@ impl Values<'_> {
             self.check_local("admin_listen", admin_listen.unwrap_or(listen))?;
             self.check_local("redis_listen", redis_listen.unwrap_or(listen))?;
         }
-        Ok(HttpConfig {
+        Ok(FrontendConfig {
             listen,
             admin_listen,
             redis_listen,
