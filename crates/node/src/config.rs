@@ -89,9 +89,10 @@ pub struct Limits {
     /// store, and the values of reads that clients have not received yet. With values of
     /// several megabytes, memory would run out long before `requests_max` is reached.
     pub requests_bytes_max: usize,
-    /// After a prefetch, a get over HTTP is refused if the values of all reads have this many
-    /// bytes.
-    pub http_response_bytes_max: usize,
+    /// After a prefetch, a get that [uses response
+    /// memory](quorate_protocol::Header::uses_response_memory) is refused if the values of all
+    /// reads have this many bytes.
+    pub response_bytes_max: usize,
     /// The maximum size of the writes that wait for this node's disk, in bytes. Beyond it, this
     /// node refuses writes as overloaded. One record, however large, may exceed the limit.
     pub disk_backlog_bytes_max: usize,
@@ -200,7 +201,7 @@ impl Default for Limits {
             requests_max: 16 * 1024,
             requests_bytes_max: 512 * 1024 * 1024,
             disk_backlog_bytes_max: DISK_BACKLOG_BYTES_MAX,
-            http_response_bytes_max: usize::MAX,
+            response_bytes_max: usize::MAX,
             parked_max: 4096,
             timeout: TIMEOUT_DEFAULT,
             timeout_max: TIMEOUT_MAX,

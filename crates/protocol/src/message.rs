@@ -57,11 +57,11 @@ pub struct Header {
     /// Empty if there is no limit. The node or gateway that checks the credential sets this.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub limited_to: Vec<String>,
-    /// Whether the value of this get counts against the memory limit of HTTP responses. The node's
-    /// driver sets this field, which is not part of the wire format.
+    /// Whether the value of this get counts against the memory limit for the responses of the
+    /// frontends. The node's driver sets this field, which is not part of the wire format.
     #[serde(skip)]
     #[cfg_attr(test, proptest(value = "false"))]
-    pub is_http_get: bool,
+    pub uses_response_memory: bool,
 }
 
 /// A request from a coordinator to a replica, or from one node to another.

@@ -38,7 +38,7 @@ impl Coordinator {
             explain_log: None,
             trace: header.trace,
             limited_to: header.limited_to.clone(),
-            is_http_get: header.is_http_get,
+            uses_response_memory: header.uses_response_memory,
             ownership: None,
             disk_wait: None,
             waiting_id: None,
@@ -99,8 +99,8 @@ impl Coordinator {
             return false;
         }
         let read_bytes = cx.replica.storage().read_bytes_in_use();
-        let is_http_full = read_bytes >= cx.config.limits.http_response_bytes_max;
-        (self.requests[&id].accepted.is_http_get && is_http_full) || self.is_out_of_memory(cx)
+        let is_full = read_bytes >= cx.config.limits.response_bytes_max;
+        (self.requests[&id].accepted.uses_response_memory && is_full) || self.is_out_of_memory(cx)
     }
 }
 

@@ -227,8 +227,8 @@ pub(crate) struct Accepted {
     pub(crate) trace: Option<Trace>,
     /// See [`Header::limited_to`](quorate_protocol::Header::limited_to).
     pub(crate) limited_to: Vec<String>,
-    /// See [`Header::is_http_get`](quorate_protocol::Header::is_http_get).
-    pub(crate) is_http_get: bool,
+    /// See [`Header::uses_response_memory`](quorate_protocol::Header::uses_response_memory).
+    pub(crate) uses_response_memory: bool,
     /// The ownership under which the request runs, if it is an exclusive write or a read for one.
     pub(crate) ownership: Option<OwnershipId>,
     /// How long the request has waited for this node's disk. `None` if it was not parked.

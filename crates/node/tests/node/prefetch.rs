@@ -77,13 +77,13 @@ fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
 #[test]
 fn a_parked_get_keeps_the_memory_limit_of_its_frontend() {
     // A `MemoryDisk` reports no bytes in use, so only a limit of 0 is reached.
-    let ask = |http_response_bytes_max, is_http_get| {
+    let ask = |response_bytes_max, uses_response_memory| {
         let mut c = with_a_cold_key(Limits {
-            http_response_bytes_max,
+            response_bytes_max,
             ..calm()
         });
         let header = Header {
-            is_http_get,
+            uses_response_memory,
             ..Header::default()
         };
         let caller = c.ask_as(0, header, get("cold").with(r(1)));

@@ -390,10 +390,10 @@ fn core_config(checked: &Checked, unclean: bool) -> Config {
             max_siblings: config.max_siblings,
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
             requests_max: config.requests_max,
-            // HTTP responses have a limit of their own, so clients that read slowly do not block
-            // other requests.
+            // The frontends' responses have a limit of their own, so clients that read slowly do
+            // not block other requests.
             requests_bytes_max: sizes.requests.saturating_add(responses),
-            http_response_bytes_max: responses,
+            response_bytes_max: responses,
             disk_backlog_bytes_max: sizes.disk_backlog,
             dot_cache_bytes: sizes.dot_cache,
             hedge_percent: config.hedge_percent as u32,

@@ -80,7 +80,7 @@ impl Coordinator {
             .map(|(node, _)| *node)
             .collect();
         let accepted = Accepted {
-            is_http_get: false,
+            uses_response_memory: false,
             ownership: None,
             disk_wait: None,
             waiting_id: None,

@@ -323,9 +323,9 @@ impl Driver {
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
         let response_bytes_max = self.config.frontends.limits.response_memory_max();
-        header.is_http_get = is_from_frontend && is_get;
+        header.uses_response_memory = is_from_frontend && is_get;
         let read_bytes = self.node.storage().read_bytes_in_use();
-        let is_memory_full = header.is_http_get && read_bytes >= response_bytes_max;
+        let is_memory_full = header.uses_response_memory && read_bytes >= response_bytes_max;
         if is_late || is_memory_full || !deduct_queue_time(&mut header, waited) {
             // Nothing was done for this request.
             let refused = Answer::Refused(Refusal::Overloaded);

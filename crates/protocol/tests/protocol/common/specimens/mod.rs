@@ -61,7 +61,7 @@ fn header() -> Header {
         session: Some(vec![Bytes::from_static(&[4, 5])]),
         is_command: true,
         limited_to: vec![text("cart*")],
-        is_http_get: false,
+        uses_response_memory: false,
     }
 }
 
