@@ -366,19 +366,26 @@ impl NodeContext {
     pub(crate) fn forget_gone_vnodes(&mut self) {
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
-            let is_shared =
-                |v: VnodeId| self.is_replica(v) && !self.replicas_in(name, v).is_empty();
-            region.behind.retain(|vnode, _| is_shared(*vnode));
+            region
+                .behind
+                .retain(|vnode, _| self.shares_with(name, *vnode));
         }
         self.regions = regions;
     }
 
     /// The number of this node's vnodes that are behind in other regions, counted once for each
     /// region. For the simulator's checks.
-    pub(crate) fn behind_elsewhere(&mut self) -> usize {
-        self.forget_gone_vnodes();
-        let regions = self.regions.others.values();
-        regions.map(|region| region.behind.len()).sum()
+    pub(crate) fn behind_elsewhere(&self) -> usize {
+        let regions = self.regions.others.iter();
+        let behind = regions.flat_map(|(name, of)| of.behind.keys().map(move |v| (*v, name)));
+        behind
+            .filter(|(vnode, name)| self.shares_with(name, *vnode))
+            .count()
+    }
+
+    /// Whether this node and a node of another region both store a vnode.
+    fn shares_with(&self, region: &str, vnode: VnodeId) -> bool {
+        self.is_replica(vnode) && !self.replicas_in(region, vnode).is_empty()
     }
 }
 

@@ -203,4 +203,42 @@ impl Inspector<'_> {
         self.gc.has_prefetched()
             || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
     }
+
+    /// What maintenance still has to do, in words. Empty if it is done. Without new faults and
+    /// writes, it must become empty.
+    #[must_use]
+    pub fn maintenance_left(&self) -> String {
+        let mut left = Vec::new();
+        let keys = self.cx.all_keys_with_tombstones();
+        if keys > 0 {
+            left.push(format!("has tombstones of {keys} keys"));
+        }
+        if !self.membership.cleanups().is_empty() {
+            left.push(format!(
+                "has data to delete in {:?}",
+                self.membership.cleanups()
+            ));
+        }
+        if self.cx.replica.keys_to_check() > 0 {
+            left.push(format!(
+                "has {} keys with missing values to check",
+                self.cx.replica.keys_to_check()
+            ));
+        }
+        if self.cx.replica.corrupt_key_count() > 0 {
+            left.push(format!(
+                "has {} corrupt keys",
+                self.cx.replica.corrupt_key_count()
+            ));
+        }
+        let incomplete = self.incomplete_vnodes();
+        if incomplete > 0 {
+            left.push(format!("is recovering {incomplete} vnodes"));
+        }
+        let behind = self.cx.behind_elsewhere();
+        if behind > 0 {
+            left.push(format!("has {behind} vnodes to compare with other regions"));
+        }
+        left.join(" and ")
+    }
 }

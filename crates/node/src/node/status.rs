@@ -306,44 +306,6 @@ impl Node {
         self.cx.region_links()
     }
 
-    /// What maintenance still has to do, in words. Empty if it is done. Without new faults and
-    /// writes, it must become empty. For the simulator's checks.
-    #[must_use]
-    pub fn maintenance_left(&mut self) -> String {
-        let mut left = Vec::new();
-        let keys = self.cx.all_keys_with_tombstones();
-        if keys > 0 {
-            left.push(format!("has tombstones of {keys} keys"));
-        }
-        if !self.membership.cleanups().is_empty() {
-            left.push(format!(
-                "has data to delete in {:?}",
-                self.membership.cleanups()
-            ));
-        }
-        if self.cx.replica.keys_to_check() > 0 {
-            left.push(format!(
-                "has {} keys with missing values to check",
-                self.cx.replica.keys_to_check()
-            ));
-        }
-        if self.cx.replica.corrupt_key_count() > 0 {
-            left.push(format!(
-                "has {} corrupt keys",
-                self.cx.replica.corrupt_key_count()
-            ));
-        }
-        let incomplete = self.inspect().incomplete_vnodes();
-        if incomplete > 0 {
-            left.push(format!("is recovering {incomplete} vnodes"));
-        }
-        let behind = self.cx.behind_elsewhere();
-        if behind > 0 {
-            left.push(format!("has {behind} vnodes to compare with other regions"));
-        }
-        left.join(" and ")
-    }
-
     /// Sets what to report of single requests from now on.
     pub fn set_request_log(&mut self, request_log: RequestLogConfig) {
         self.coordinator.set_request_log(request_log);

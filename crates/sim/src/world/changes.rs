@@ -282,8 +282,10 @@ impl World {
                 .filter_map(|slot| Some((slot.node.as_mut()?, slot.full)));
             let states: Vec<String> = nodes
                 .map(|(node, is_full)| {
-                    let (left, is_verified) =
-                        (node.maintenance_left(), node.inspect().is_verified());
+                    let (left, is_verified) = (
+                        node.inspect().maintenance_left(),
+                        node.inspect().is_verified(),
+                    );
                     let known = node.layouts();
                     let changes = known.changes.iter();
                     let changes = changes

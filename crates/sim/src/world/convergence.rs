@@ -109,8 +109,9 @@ impl World {
     /// Whether all replicas are equal and no hints or maintenance are left.
     pub(super) fn has_converged(&mut self) -> bool {
         let mut nodes = self.slots.iter_mut().filter_map(|slot| slot.node.as_mut());
-        nodes.all(|node| node.maintenance_left().is_empty() && node.pending_hints().is_empty())
-            && self.all_differences().is_empty()
+        nodes.all(|node| {
+            node.inspect().maintenance_left().is_empty() && node.pending_hints().is_empty()
+        }) && self.all_differences().is_empty()
     }
 
     /// Checks that each node becomes idle. The nodes need not be idle at the same time, because
@@ -137,7 +138,7 @@ impl World {
     fn check_no_maintenance_is_left(&mut self) {
         for (i, slot) in self.slots.iter_mut().enumerate() {
             let Some(node) = &mut slot.node else { continue };
-            let left = node.maintenance_left();
+            let left = node.inspect().maintenance_left();
             if !left.is_empty() {
                 let why = format!("node {i} still has maintenance to do at rest: {left}");
                 self.violations.push(why);

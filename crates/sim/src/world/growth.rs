@@ -109,7 +109,7 @@ impl World {
         let nodes = self.slots.iter_mut().filter_map(|slot| slot.node.as_mut());
         self.violations.extend(
             nodes
-                .map(Node::maintenance_left)
+                .map(|node| node.inspect().maintenance_left())
                 .filter(|left| !left.is_empty()),
         );
         (vec![connected, changed, converged], self.violations)
