@@ -11,6 +11,7 @@
 //!   such mutant.
 //! - [`run`]: runs the model checker and reports the result.
 //! - [`layouts`]: separate models of how a layout is chosen and changed (R4, R12).
+//! - [`ownership`]: a separate model of write ownership (R19).
 //! - [`witnesses`]: a separate model of which nodes remember a node's commits (R2).
 //!
 //! This is a model, not the code: it has no batches, Merkle trees or dot ranges.
@@ -19,6 +20,7 @@
 pub mod explore;
 pub mod judge;
 pub mod layouts;
+pub mod ownership;
 pub mod replica;
 pub mod rules;
 pub mod run;

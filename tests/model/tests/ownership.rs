@@ -1,0 +1,325 @@
+//! Checks the rule of write ownership (R19) in every order of steps. One replica owns while the
+//! assumptions hold, each exception allows two owners, and each part of the algorithm is needed.
+//!
+//! Each test prints its numbers of states and its traces: `cargo test -p quorate-model --test
+//! ownership -- --nocapture`.
+
+use quorate_model::layouts::explore;
+use quorate_model::ownership::{Bounds, Claim, Defect, Exception};
+
+/// One of two replicas is replaced.
+const REPLACEMENT: [u8; 2] = [0b011, 0b110];
+
+/// One of two replicas leaves, and joins again.
+const RETURN: [u8; 3] = [0b11, 0b01, 0b11];
+
+/// The exceptions that failures of nodes and networks cause.
+const FAILURES: [Exception; 6] = [
+    Exception::PermissionTimeout,
+    Exception::LostConnection,
+    Exception::SlowConnection,
+    Exception::UnnoticedRestart,
+    Exception::Crash,
+    Exception::UnknownOutcome,
+];
+
+/// Returns the shortest trace that breaks the claim, if there is one.
+fn check(bounds: &Bounds) -> Option<String> {
+    let explored = explore(bounds.clone());
+    let (states, seconds) = (explored.states, explored.seconds);
+    println!("{bounds:?}: {states} states, {seconds:.1} s");
+    let trace = explored.found?.0.join(", ");
+    println!("  {trace}");
+    Some(trace)
+}
+
+#[track_caller]
+fn assert_holds(bounds: &Bounds) {
+    assert_eq!(check(bounds), None, "{bounds:?}");
+}
+
+/// Two replicas with all harmless events: a planned stop, a glitch, idle peers, an avoided node.
+fn pair(claim: Claim) -> Bounds {
+    Bounds {
+        stops: 1,
+        glitches: 1,
+        are_idle: true,
+        avoided: Some(0),
+        ..Bounds::new(claim, 2)
+    }
+}
+
+/// The same with these exceptions, and one fault.
+fn failing_pair(claim: Claim, exceptions: &[Exception]) -> Bounds {
+    Bounds {
+        exceptions: exceptions.to_vec(),
+        faults: 1,
+        ..pair(claim)
+    }
+}
+
+fn recovering_pair(exceptions: &[Exception]) -> Bounds {
+    Bounds {
+        glitches: 0,
+        ..failing_pair(Claim::Recovery, exceptions)
+    }
+}
+
+fn change(claim: Claim, layouts: &[u8]) -> Bounds {
+    Bounds {
+        layouts: layouts.to_vec(),
+        writes: 2,
+        ..Bounds::new(claim, 2)
+    }
+}
+
+/// The cases without an exception.
+fn healthy(claim: Claim) -> [Bounds; 6] {
+    let three = Bounds::new(claim, 3);
+    [
+        Bounds {
+            writes: 4,
+            stops: 2,
+            ..pair(claim)
+        },
+        Bounds {
+            glitches: 2,
+            are_idle: false,
+            ..pair(claim)
+        },
+        Bounds {
+            writes: 2,
+            stops: 1,
+            ..three.clone()
+        },
+        three,
+        change(claim, &REPLACEMENT),
+        Bounds {
+            writes: 3,
+            ..change(claim, &RETURN)
+        },
+    ]
+}
+
+fn one_hangs(claim: Claim) -> Bounds {
+    Bounds {
+        hung: Some(0),
+        ..Bounds::new(claim, 3)
+    }
+}
+
+/// Requires that the claim holds within the bounds, and that each defect breaks it there.
+#[track_caller]
+fn assert_needed(bounds: &Bounds, defects: &[Defect]) {
+    assert_holds(bounds);
+    for defect in defects {
+        let without = Some(*defect);
+        let found = check(&Bounds {
+            without,
+            ..bounds.clone()
+        });
+        assert!(found.is_some(), "no counter-example for {defect:?}");
+    }
+}
+
+/// Requires that the exception alone allows two owners, and that the shortest trace has this step.
+#[track_caller]
+fn assert_two_own(bounds: Bounds, exception: Exception, step: &str) {
+    assert_holds(&bounds);
+    let trace = check(&Bounds {
+        exceptions: vec![exception],
+        faults: 1,
+        ..bounds
+    });
+    let trace = trace.expect("two replicas own");
+    assert!(trace.contains(step), "{trace}");
+}
+
+#[test]
+fn one_replica_owns_without_exceptions() {
+    healthy(Claim::OneOwner).iter().for_each(assert_holds);
+    assert_holds(&one_hangs(Claim::OneOwner));
+}
+
+#[test]
+fn no_replica_deadlocks_or_keeps_the_ownership_from_another() {
+    healthy(Claim::Progress).iter().for_each(assert_holds);
+    assert_holds(&Bounds {
+        stops: 0,
+        ..failing_pair(Claim::Progress, &FAILURES)
+    });
+}
+
+#[test]
+fn two_own_after_a_timeout_of_the_permission() {
+    let bounds = Bounds::new(Claim::OneOwner, 2);
+    assert_two_own(bounds, Exception::PermissionTimeout, "TimeOutPermission");
+}
+
+/// One lost connection is enough. The connection in the other direction still works.
+#[test]
+fn two_own_after_a_wrong_suspicion() {
+    let bounds = Bounds::new(Claim::OneOwner, 2);
+    assert_two_own(bounds, Exception::LostConnection, "Disconnect");
+}
+
+#[test]
+fn two_own_if_a_restarted_node_connects_slowly() {
+    assert_two_own(pair(Claim::OneOwner), Exception::SlowConnection, "TimeOut");
+}
+
+/// The restarted node gets the permission of its peer. Then the peer notices the end of the old
+/// connection, and takes the node for down.
+#[test]
+fn two_own_if_a_restart_is_noticed_late() {
+    assert_two_own(pair(Claim::OneOwner), Exception::UnnoticedRestart, "Start");
+}
+
+#[test]
+fn two_own_while_the_write_of_a_crashed_node_is_in_flight() {
+    assert_two_own(Bounds::new(Claim::OneOwner, 2), Exception::Crash, "Crash");
+}
+
+#[test]
+fn two_own_after_an_unknown_outcome() {
+    let bounds = Bounds::new(Claim::OneOwner, 2);
+    assert_two_own(bounds, Exception::UnknownOutcome, "AbandonWrites");
+}
+
+#[test]
+fn two_own_if_a_replica_that_was_declared_dead_still_runs() {
+    let bounds = change(Claim::OneOwner, &REPLACEMENT);
+    assert_two_own(bounds, Exception::DeclaredDead, "LearnLayouts");
+}
+
+#[test]
+fn two_own_if_a_write_outlasts_its_layout() {
+    let bounds = change(Claim::OneOwner, &REPLACEMENT);
+    assert_two_own(bounds, Exception::WriteOutlastsLayout, "LearnLayouts");
+}
+
+#[test]
+fn two_own_if_quorums_do_not_overlap() {
+    let bounds = Bounds::new(Claim::OneOwner, 2);
+    assert_two_own(bounds, Exception::WeakQuorum, "EndWrites");
+}
+
+#[test]
+fn each_region_has_an_owner_with_local_conditions() {
+    let bounds = Bounds::new(Claim::OneOwner, 2);
+    assert_two_own(bounds, Exception::LocalConditions, "Write");
+}
+
+/// A node ignores the disconnects that a monitored peer reports. So an owner does not learn that
+/// the peer has gone on without it, and keeps deciding from its own copy.
+#[test]
+fn an_owner_misses_that_a_monitored_peer_has_lost_its_connection() {
+    let idle = recovering_pair(&[Exception::LostConnection]);
+    assert_holds(&idle);
+    let monitored = Bounds {
+        are_idle: false,
+        ..idle
+    };
+    assert!(check(&monitored).is_some());
+}
+
+/// The peer has gone on after a timeout, and its request was lost. It gives up the request before
+/// it repeats it.
+#[test]
+fn an_owner_misses_a_timeout_if_the_request_is_lost() {
+    let bounds = recovering_pair(&[Exception::PermissionTimeout]);
+    assert_holds(&bounds);
+    let trace = check(&Bounds {
+        glitches: 2,
+        ..bounds
+    });
+    assert!(trace.is_some_and(|trace| trace.contains("LoseMessage")));
+}
+
+#[test]
+fn each_rule_of_the_exclusion_is_needed() {
+    let claim = Claim::OneOwner;
+    let defects = [
+        Defect::GrantsWhileWriting,
+        Defect::GrantKeepsPermission,
+        Defect::GrantKeepsRequest,
+        Defect::AnyReplyCounts,
+        Defect::RefusalGrants,
+        Defect::NoCatchUp,
+        Defect::NoWaitAfterStart,
+        Defect::NoWaitForAsker,
+        Defect::SkipsStoppingPeers,
+        Defect::ExitsUndrained,
+        Defect::SkipsAvoidedPeers,
+    ];
+    assert_needed(&pair(claim), &defects);
+    assert_needed(&Bounds::new(claim, 3), &[Defect::OnePermissionIsEnough]);
+    assert_needed(&change(claim, &REPLACEMENT), &[Defect::AsksOneLayout]);
+    assert_needed(&change(claim, &RETURN), &[Defect::IgnoresLayouts]);
+}
+
+#[test]
+fn the_exclusion_resumes_after_failures_and_each_rule_for_this_is_needed() {
+    let failing = Bounds {
+        stops: 0,
+        ..failing_pair(Claim::KnownCauses, &FAILURES)
+    };
+    let defects = [
+        Defect::IgnoresConnections,
+        Defect::HeldAfterTimeout,
+        Defect::IgnoresLostMonitoredPeer,
+    ];
+    assert_needed(&failing, &defects);
+    let defects = [
+        Defect::IgnoresReportedDisconnect,
+        Defect::IgnoresReportedRestart,
+    ];
+    assert_needed(&recovering_pair(&FAILURES), &defects);
+}
+
+#[test]
+fn each_rule_for_progress_is_needed() {
+    let defects = [
+        Defect::NoTieBreak,
+        Defect::NoGroupLimit,
+        Defect::IgnoresAskers,
+        Defect::NoRetry,
+        Defect::WaitsForDownPeers,
+    ];
+    assert_needed(&pair(Claim::Progress), &defects);
+    assert_needed(&one_hangs(Claim::Progress), &[Defect::NoTimeout]);
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn the_claims_hold_within_larger_bounds() {
+    for claim in [Claim::OneOwner, Claim::Progress] {
+        assert_holds(&Bounds {
+            stops: 1,
+            glitches: 1,
+            avoided: Some(0),
+            ..Bounds::new(claim, 3)
+        });
+        assert_holds(&Bounds {
+            writes: 3,
+            ..change(claim, &REPLACEMENT)
+        });
+        assert_holds(&Bounds {
+            stops: 1,
+            ..change(claim, &RETURN)
+        });
+    }
+    for claim in [Claim::KnownCauses, Claim::Progress] {
+        assert_holds(&Bounds {
+            faults: 2,
+            are_idle: false,
+            ..failing_pair(claim, &FAILURES)
+        });
+        assert_holds(&Bounds {
+            writes: 2,
+            exceptions: FAILURES.to_vec(),
+            faults: 1,
+            ..Bounds::new(claim, 3)
+        });
+    }
+}
