@@ -28,7 +28,6 @@ use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
-use crate::levels::LARGE_NODES;
 use crate::replica::rows::disk_order::{PAGE_BYTES_MAX, read_page};
 use crate::replica::rows::prefetch::Keys;
 use crate::replica::units::{cost, refused};
@@ -88,7 +87,7 @@ impl Exchange {
 
     /// Makes the next step a request for a stream, unless the exchange has already asked for one.
     pub(crate) fn try_stream(&mut self, cx: &mut NodeContext) {
-        if self.has_tried_stream || self.is_handover || cx.replica.level() < LARGE_NODES {
+        if self.has_tried_stream || self.is_handover {
             return;
         }
         self.has_tried_stream = true;
@@ -129,8 +128,7 @@ impl AntiEntropy {
 
     /// Whether a vnode of this node gets a stream, or is about to ask for one.
     fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
-        let will_ask = cx.replica.needs_stream(vnode);
-        cx.replica.level() >= LARGE_NODES && (will_ask || self.is_streaming(vnode))
+        cx.replica.needs_stream(vnode) || self.is_streaming(vnode)
     }
 
     /// Whether another replica has agreed to a stream to this vnode.

@@ -100,7 +100,6 @@ impl Node {
         let now = self.cx.now;
         self.cx.mark_gained_vnodes(&layouts);
         let before = std::mem::replace(&mut self.cx.layouts, layouts);
-        self.cx.replica.set_level(self.cx.layouts.usable_level());
         let (was, is) = (&before, &self.cx.layouts);
         let has_begun = is.version() > was.version();
         let has_ended = is.current().version() > was.current().version();

@@ -117,7 +117,6 @@ impl Node {
         rng.fill_bytes(&mut replica_seed);
         let replica = Replica::new(
             storage,
-            layouts.usable_level(),
             ChaCha12Rng::from_seed(replica_seed),
             &config.limits,
         )

@@ -55,8 +55,6 @@ pub(crate) use write::{VnodeWrite, Written};
 /// The replica side of a node. `W` identifies a request that waits for the disk.
 pub(crate) struct Replica<W> {
     storage: Box<dyn Storage>,
-    /// The level of the cluster. It decides which kinds of rows this replica may write.
-    level: u32,
     /// All vnodes with any state in memory.
     vnodes: BTreeMap<VnodeId, Vnode>,
     /// Vnodes that may have tombstones to garbage-collect.
@@ -112,7 +110,6 @@ impl<W> Replica<W> {
     /// If the store's metadata cannot be read.
     pub(crate) fn new(
         storage: Box<dyn Storage>,
-        level: u32,
         mut rng: ChaCha12Rng,
         limits: &Limits,
     ) -> Result<Self, StorageError> {
@@ -124,7 +121,6 @@ impl<W> Replica<W> {
         }
         let mut replica = Replica {
             storage,
-            level,
             vnodes,
             vnodes_with_tombstones: BTreeSet::new(),
             removal_watches: BTreeMap::new(),
@@ -166,15 +162,6 @@ impl<W> Replica<W> {
     /// Returns the storage, so that the driver can close it.
     pub(crate) fn into_storage(self) -> Box<dyn Storage> {
         self.storage
-    }
-
-    /// The level of the cluster.
-    pub(crate) fn level(&self) -> u32 {
-        self.level
-    }
-
-    pub(crate) fn set_level(&mut self, level: u32) {
-        self.level = level;
     }
 
     /// The time of day at the current input.
@@ -335,9 +322,8 @@ impl<W> Replica<W> {
 
     /// Adds the rows of a vnode's dots that have changed to `batch`.
     fn put_dots(&mut self, id: VnodeId, batch: &mut Batch) {
-        let level = self.level;
         if let Some(dots) = self.dots_mut(id) {
-            dots.put_rows(level, batch);
+            dots.put_rows(batch);
         }
     }
 

@@ -17,7 +17,6 @@ use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Batch, Storage, StorageError, Wanted};
 
 use crate::config::Limits;
-use crate::levels::LARGE_NODES;
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::{DeletedRecord, IndexDeletion, RecordDeletion};
 use crate::replica::rows::hints::{self, HintKey};
@@ -138,14 +137,9 @@ impl BucketPurgeJob {
         let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
         let sums = vnodes.clone().filter_map(|id| replica.sums(id));
         let leaves: usize = sums.map(|sums| sums.tree.count() as usize).sum();
-        // Version 0.1 may continue the purge, and finds leaves only by their records.
-        let allows_ranges = replica.level >= LARGE_NODES;
         // The size of the bucket is unknown. So point deletes go on until they have cost as much as
         // the scan of the leaves will (the ski rental problem).
-        let points_max = match allows_ranges {
-            true => limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY),
-            false => usize::MAX,
-        };
+        let points_max = limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY);
         let (storage, units) = (replica.storage(), limits.slice_units);
         let deleted = self
             .records
@@ -167,7 +161,7 @@ impl BucketPurgeJob {
         if let Some(next) = self.partitions.last() {
             self.records = RecordDeletion::of_buckets(*next, &self.dropped);
         }
-        if std::mem::take(&mut self.has_deleted_range) || (self.is_resumed && allows_ranges) {
+        if std::mem::take(&mut self.has_deleted_range) || self.is_resumed {
             if self.indexes.is_empty() {
                 self.indexes.push(replica.expiry_deletion());
             }

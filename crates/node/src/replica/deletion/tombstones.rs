@@ -13,7 +13,6 @@ use quorate_causal::{DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
 use quorate_protocol::{KeyTombstones, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
-use crate::levels::LAZY_PURGES;
 use crate::replica::Replica;
 use crate::replica::deletion::expiry;
 use crate::replica::rows::lazy_purge::{self, IndexScan, Marker};
@@ -226,8 +225,7 @@ impl<W> Replica<W> {
         let bytes_max = self
             .lazy_purge_bytes
             .max(value_bytes(record) / VALUE_RATIO_MIN);
-        self.level >= LAZY_PURGES
-            && !record.live().is_empty()
+        !record.live().is_empty()
             && record.tombstones().encode().len() <= bytes_max
             && expiry::expired(record, self.wall_clock.expired_up_to_ms).is_empty()
     }

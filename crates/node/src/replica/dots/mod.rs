@@ -8,13 +8,10 @@
 
 pub(crate) mod generator;
 
-use std::collections::BTreeSet;
-
-use quorate_causal::{Actor, Change, Dot, DotSet, DotView, PagedDots, Record, Union};
+use quorate_causal::{Change, Dot, DotSet, DotView, PagedDots, Record, Union};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Storage, StorageError};
 
-use crate::levels::LARGE_NODES;
 use crate::replica::dots::generator::DotGenerator;
 use crate::replica::rows::DotKind;
 use crate::replica::rows::dot_pages::{self, CorruptPage};
@@ -33,8 +30,6 @@ pub(crate) struct VnodeDots {
     /// R3). Some are also in the clock. The values of the others were never stored here, so their
     /// absence proves nothing.
     adopted: PagedDots,
-    /// Whether rows were last written for level 1. Then they differ from the pages in memory.
-    has_unpaged_rows: bool,
     generator: DotGenerator,
     /// How often a key has got other values since the vnode was loaded.
     changes: u64,
@@ -56,7 +51,6 @@ impl VnodeDots {
             id,
             clock: PagedDots::default(),
             adopted: PagedDots::default(),
-            has_unpaged_rows: false,
             generator: DotGenerator::default(),
             changes: 0,
         };
@@ -82,27 +76,13 @@ impl VnodeDots {
         self.adopted.change_all();
     }
 
-    /// Adds the rows that have changed to `batch`, in the form that a cluster of this level allows.
-    pub(crate) fn put_rows(&mut self, level: u32, batch: &mut Batch) {
-        let is_paged = level >= LARGE_NODES;
-        let was_unpaged = std::mem::replace(&mut self.has_unpaged_rows, !is_paged);
+    /// Adds the rows that have changed to `batch`.
+    pub(crate) fn put_rows(&mut self, batch: &mut Batch) {
         for (kind, dots) in [
             (DotKind::Clock, &mut self.clock),
             (DotKind::Adopted, &mut self.adopted),
         ] {
-            if is_paged && was_unpaged {
-                dots.change_all();
-            }
-            let changed = dots.take_changed();
-            if !is_paged {
-                let actors: BTreeSet<Actor> = changed.iter().map(|(actor, _)| *actor).collect();
-                for actor in actors {
-                    let all = dots.intervals(actor).encode();
-                    dot_pages::put(self.id, kind, (actor, 0), Some(&all[..]), batch);
-                }
-                continue;
-            }
-            for id in changed {
+            for id in dots.take_changed() {
                 dot_pages::put(self.id, kind, id, dots.page(id), batch);
             }
         }
@@ -224,6 +204,7 @@ impl VnodeDots {
 
 #[cfg(test)]
 mod tests {
+    use quorate_causal::Actor;
     use quorate_ring::{Partition, ReplicaSetId};
     use quorate_storage::memory::MemoryDisk;
     use quorate_storage::{DurabilityLevel, Family};
@@ -231,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_dot_is_lost_when_the_level_rises_with_or_without_a_restart() {
+    fn the_pages_keep_every_dot_with_or_without_a_restart() {
         let id = VnodeId {
             partition: Partition(1),
             set: ReplicaSetId(2),
@@ -245,13 +226,13 @@ mod tests {
             let mut dots = VnodeDots::load(&storage, id).expect("an empty vnode");
             dots.add_to_clock((1..1_000).step_by(2).map(dot));
             dots.adopt(&(1_000..2_000).step_by(3).map(dot).collect());
-            for (level, rows) in [(1, 2..3), (LARGE_NODES, 20..60)] {
-                dots.add_to_clock([dot(2 * u64::from(level))].into_iter());
+            for counter in [2, 4] {
+                dots.add_to_clock([dot(counter)].into_iter());
                 let mut batch = Batch::new();
-                dots.put_rows(level, &mut batch);
+                dots.put_rows(&mut batch);
                 storage.commit(batch, DurabilityLevel::Written);
                 let stored = storage.scan(Family::Vnodes, &[], None, usize::MAX);
-                assert!(rows.contains(&stored.expect("readable").len()));
+                assert!((20..60).contains(&stored.expect("readable").len()));
                 let loaded = VnodeDots::load(&storage, id).expect("readable");
                 assert_eq!(loaded.clock().to_set(), dots.clock().to_set());
                 assert_eq!(loaded.copy_of_seen(), dots.copy_of_seen());

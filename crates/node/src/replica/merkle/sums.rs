@@ -8,7 +8,7 @@
 //! At a planned stop, the node stores the sums, so that it need not read all leaves after its
 //! start. *Invariant:* stored sums are used only if no commit has followed them. They carry a
 //! random nonce, which the last commit before the stop stores, and the first commit after the start
-//! deletes. Version 0.1 would not delete it, so only feature level 2 stores sums.
+//! deletes.
 
 use std::ops::ControlFlow;
 use std::sync::LazyLock;
@@ -19,7 +19,6 @@ use quorate_protocol::{BucketId, CLUSTER_BUCKET, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
 use rand::Rng as _;
 
-use crate::levels::LARGE_NODES;
 use crate::replica::Replica;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::meta;
@@ -257,7 +256,7 @@ impl<W> Replica<W> {
 
     /// Stores the sums of these vnodes. No commit may follow until the next start.
     pub(crate) fn store_sums(&mut self, vnodes: &[VnodeId]) {
-        if self.level < LARGE_NODES || self.disk_failure().is_some() || self.is_full() {
+        if self.disk_failure().is_some() || self.is_full() {
             return;
         }
         let nonce: [u8; 16] = self.rng.random();
@@ -285,7 +284,7 @@ impl<W> Replica<W> {
     /// other commit. Sums that cannot be read are computed from the leaves later.
     pub(crate) fn load_stored_sums(&mut self, vnodes: &[VnodeId]) {
         let nonce = meta::sums_nonce(self.storage());
-        if self.level < LARGE_NODES || matches!(nonce, Ok(None)) {
+        if matches!(nonce, Ok(None)) {
             return;
         }
         let mut batch = Batch::new();

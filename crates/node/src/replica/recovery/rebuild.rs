@@ -125,7 +125,7 @@ impl<W> Replica<W> {
             page.delete(&mut batch);
         }
         dots.rebuild(found);
-        dots.put_rows(self.level, &mut batch);
+        dots.put_rows(&mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
         self.vnode_state(id).dots = LoadedDots::Loaded(Box::new(dots));
         Ok(())

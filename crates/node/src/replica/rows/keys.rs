@@ -35,8 +35,7 @@ pub(super) fn of_record(record: &[u8]) -> Option<(Partition, BucketId, &[u8])> {
 const CLOCK: u8 = b'c';
 const ADOPTED: u8 = b'a';
 
-/// The key of the row for a page of dots. Level 1 has only the first page of each actor, which then
-/// contains all its counters.
+/// The key of the row for a page of dots. The first page of an actor has a shorter key.
 pub(super) fn dots_page(vnode: VnodeId, kind: DotKind, page: PageId) -> Vec<u8> {
     let (actor, start) = page;
     let mut out = vnode_prefix(vnode);
