@@ -99,11 +99,14 @@ pub enum Family {
     /// An index of the records that have a value with a time to live, ordered by expiry time: one
     /// small entry each.
     Expiries,
+    /// What remains of garbage-collected tombstones: up to two small entries for each key, read
+    /// one by one.
+    Purged,
 }
 
 impl Family {
     /// Every family, in order.
-    pub const ALL: [Family; 7] = [
+    pub const ALL: [Family; 8] = [
         Family::Records,
         Family::Vnodes,
         Family::Meta,
@@ -111,6 +114,7 @@ impl Family {
         Family::Trees,
         Family::Tombstones,
         Family::Expiries,
+        Family::Purged,
     ];
 
     /// The name of the family on disk and in messages. It never changes.
@@ -124,6 +128,7 @@ impl Family {
             Family::Tombstones => "tombstones",
             // The name is stored on disk, so it cannot change.
             Family::Expiries => "deadlines",
+            Family::Purged => "purged",
         }
     }
 }

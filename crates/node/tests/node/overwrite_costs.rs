@@ -33,7 +33,8 @@ fn write_all(c: &mut Cluster, at: usize, keys: &[String], write: impl Fn(&str) -
 fn is_collected(c: &Cluster) -> bool {
     c.disks.iter().all(|disk| {
         let is_residual = |row: &Bytes| row.starts_with(b"residual-tombstones/");
-        disk.keys(Family::Tombstones).is_empty() && !disk.keys(Family::Meta).iter().any(is_residual)
+        disk.keys(Family::Tombstones).is_empty()
+            && !disk.keys(Family::Purged).iter().any(is_residual)
     })
 }
 
@@ -358,7 +359,7 @@ fn a_hole_in_a_clock_leaves_no_residual_tombstones_for_cold_keys() {
     write_all(&mut c, 0, &keys, |key| put(key, "v"));
     write_all(&mut c, 0, &keys, delete);
     c.run_for(10 * SECOND);
-    let rows = c.disks[1].keys(Family::Meta);
+    let rows = c.disks[1].keys(Family::Purged);
     assert_eq!(
         rows.iter()
             .filter(|row| row.starts_with(b"residual"))
@@ -408,7 +409,7 @@ fn two_collectors_do_not_livelock() {
 }
 
 fn purge_markers(c: &Cluster) -> usize {
-    let rows = c.disks[0].keys(Family::Meta);
+    let rows = c.disks[0].keys(Family::Purged);
     rows.iter().filter(|row| row.starts_with(b"~")).count()
 }
 

@@ -303,7 +303,7 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
     c.reconnect(p[2]);
     let residual = |c: &Cluster| {
         let storage = c.nodes[p[2]].storage();
-        let rows = storage.scan(Family::Meta, b"residual-tombstones/", None, usize::MAX);
+        let rows = storage.scan(Family::Purged, b"residual-tombstones/", None, usize::MAX);
         let rows = rows.expect("a sound disk").into_iter();
         rows.filter(|(row, _)| row.starts_with(b"residual-tombstones/"))
             .count()

@@ -152,8 +152,8 @@ impl MemoryDisk {
     }
 
     /// How often a read of a cold row would have waited for the disk. Each lookup and each seek
-    /// counts, and each 4 KiB of a scan. Lookups of absent rows in [`Family::Meta`] do not, because
-    /// the filters of this small family stay in memory.
+    /// counts, and each 4 KiB of a scan. Lookups of absent rows in [`Family::Meta`] and
+    /// [`Family::Purged`] do not, because the model keeps the filters of these families in memory.
     pub fn cold_reads(&self) -> u64 {
         let state = self.state.borrow();
         state.cache().map_or(0, |cache| cache.cold_reads)

@@ -527,7 +527,7 @@ impl Storage for MemoryStorage {
         state.count_read(family)?;
         let entry = state.visible.family(family).get_key_value(key);
         if let Some(mut cache) = state.cache()
-            && (entry.is_some() || family != Family::Meta)
+            && (entry.is_some() || !matches!(family, Family::Meta | Family::Purged))
         {
             cache.get(family, key);
         }

@@ -362,7 +362,8 @@ fn seek<'a>(
 ) -> DBRawIterator<'a> {
     let mut options = ReadOptions::default();
     // The core repeats scans of these families, often without prefetch.
-    options.fill_cache(range.is_hot || matches!(family, Family::Meta | Family::Vnodes));
+    let is_repeated = matches!(family, Family::Meta | Family::Vnodes | Family::Purged);
+    options.fill_cache(range.is_hot || is_repeated);
     if let Some(to) = range.to {
         options.set_iterate_upper_bound(to);
     }

@@ -224,7 +224,10 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
             cf.set_inplace_update_support(true);
             cf.set_inplace_update_locks(64);
         }
-        if matches!(family, Family::Records | Family::Tombstones) {
+        if matches!(
+            family,
+            Family::Records | Family::Tombstones | Family::Purged
+        ) {
             // Memtables get a Bloom filter too. Otherwise each lookup of an absent key searches
             // every memtable. Other families are rarely read by key, so a filter would only slow
             // down their writes.

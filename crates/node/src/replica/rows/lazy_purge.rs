@@ -96,7 +96,7 @@ impl Marker {
 /// The row of the purge marker of a key.
 pub(super) fn marker_row(at: KeyRef<'_>) -> Row {
     let row = keys::purge_marker(at.vnode.partition, at.bucket, at.key);
-    (Family::Meta, row)
+    (Family::Purged, row)
 }
 
 /// Purges all tombstones of a stored record: replaces its index row by the `marker` for them.
@@ -115,12 +115,16 @@ pub(crate) fn purge(
 
 /// Deletes the purge marker of a key whose record is deleted.
 pub(super) fn delete_marker(partition: Partition, bucket: BucketId, key: &[u8], batch: &mut Batch) {
-    batch.delete(Family::Meta, keys::purge_marker(partition, bucket, key));
+    batch.delete(Family::Purged, keys::purge_marker(partition, bucket, key));
 }
 
 /// Deletes the purge markers of one bucket generation in one partition, by a range delete.
 pub(super) fn delete_markers(partition: Partition, bucket: BucketId, batch: &mut Batch) {
-    delete_prefix(Family::Meta, keys::purge_markers(partition, bucket), batch);
+    delete_prefix(
+        Family::Purged,
+        keys::purge_markers(partition, bucket),
+        batch,
+    );
 }
 
 /// Sets or clears the [`BUSY`] mark in the index row of a record whose values have changed.

@@ -37,7 +37,7 @@ pub(crate) fn delete(at: KeyRef<'_>, batch: &mut Batch) {
 
 /// The row of a key.
 pub(crate) fn row_of(at: KeyRef<'_>) -> Row {
-    (Family::Meta, keys::residual_tombstones(at))
+    (Family::Purged, keys::residual_tombstones(at))
 }
 
 /// The rows of all vnodes.
@@ -62,7 +62,7 @@ pub(crate) fn visit(
     mut visitor: impl FnMut(KeyAt, DotSet) -> ControlFlow<()>,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let mut next = Ok(None);
-    storage.visit(Family::Meta, from, to.as_deref(), &mut |row, dots| {
+    storage.visit(Family::Purged, from, to.as_deref(), &mut |row, dots| {
         let at = keys::of_tombstones(&row[keys::RESIDUAL_TOMBSTONES.len()..]);
         let (Some(at), Ok(dots)) = (at, DotSet::decode(dots)) else {
             next = Err(not_a_row(row));
@@ -97,9 +97,9 @@ pub(crate) fn page(
 
 /// What [`page`] reads.
 pub(crate) fn wanted(bounds: Bounds, count: usize) -> Wanted {
-    prefetch::first_rows(Family::Meta, bounds, count)
+    prefetch::first_rows(Family::Purged, bounds, count)
 }
 
 fn not_a_row(row: &[u8]) -> StorageError {
-    malformed(Family::Meta, row, "not a row of residual tombstones")
+    malformed(Family::Purged, row, "not a row of residual tombstones")
 }

@@ -52,7 +52,7 @@ impl VnodeDeletion {
             in_meta(keys::STREAM),
             in_meta(keys::SUMS),
             in_meta(keys::CORRUPT),
-            (Family::Meta, keys::residual_tombstones_in(vnode)),
+            (Family::Purged, keys::residual_tombstones_in(vnode)),
             // These come last, because a restarted node finds the vnode by them.
             (Family::Vnodes, prefix.clone()),
         ];
