@@ -181,8 +181,8 @@ impl Ownerships {
         self.due.insert(id);
     }
 
-    /// Takes a reply as a permission, if this node has asked for one with this message. A refusal
-    /// counts too: it comes from version 0.1, which knows no write ownership.
+    /// Takes [`ReplicaReply::Done`] as a permission, if this node has asked for one with this
+    /// message. A refusal is no permission, so the node asks again.
     pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
         let mut all = self.all.iter_mut();
         if let Some((id, ownership)) = all.find(|(_, ownership)| {

@@ -330,8 +330,7 @@ impl Node {
             self.membership.on_table_compared(from, id);
             return self.handle_parked();
         }
-        // Version 0.1 refuses the messages about ownership and stops, because it cannot read them.
-        if let ReplicaReply::Done | ReplicaReply::Refused(Refusal::Impossible(_)) = reply {
+        if let ReplicaReply::Done = reply {
             self.coordinator.ownerships.on_reply(from, id);
             self.coordinator.stops.on_reply(from, id);
         }

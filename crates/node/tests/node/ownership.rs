@@ -164,21 +164,34 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
     assert_eq!(later.map(|caller| number(&c, caller)), [4, 5]);
 }
 
-/// Version 0.1 cannot read these messages, and refuses them.
-#[test]
-fn nodes_of_the_first_release_delay_neither_ownership_nor_stops() {
-    let (mut c, [_, second, _]) = counting();
-    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
-    c.input(second, Input::Drain);
-    assert_eq!(c.wire.len(), 4);
+/// Answers all messages on the wire as a node does that cannot read them.
+fn refuse_as_unreadable(c: &mut Cluster) {
     for Envelope { from, to, message } in std::mem::take(&mut c.wire) {
         let frame = message.encode();
         let unknown = quorate_protocol::DecodeError::Kind(frame[0]);
         c.inject(to, from, Message::failure(&frame, &unknown).unwrap());
     }
     c.settle();
+}
+
+#[test]
+fn a_refusal_is_no_permission() {
+    let (mut c, [_, second, _]) = counting();
+    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    assert_eq!(c.wire.len(), 2);
+    refuse_as_unreadable(&mut c);
+    assert_eq!(c.answer_to(caller), None);
+    c.run_for(SECOND / 2);
     assert_eq!(number(&c, caller), 2);
-    assert!(c.nodes[second].is_drained());
+}
+
+#[test]
+fn a_refusal_confirms_no_stop() {
+    let (mut c, [_, second, _]) = counting();
+    c.input(second, Input::Drain);
+    assert_eq!(c.wire.len(), 2);
+    refuse_as_unreadable(&mut c);
+    assert!(!c.nodes[second].is_drained());
 }
 
 /// The node reaches one other node, and must not use its own replica yet. Another node can answer.

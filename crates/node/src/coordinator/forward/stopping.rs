@@ -38,8 +38,7 @@ impl Stops {
         }
     }
 
-    /// Takes a reply as a confirmation, if this node waits for one to this message. A refusal
-    /// counts too: it comes from version 0.1, which does not know the message.
+    /// Takes [`ReplicaReply::Done`] as a confirmation, if this node waits for one to this message.
     pub(crate) fn on_reply(&mut self, from: NodeId, id: RequestId) {
         if self.unconfirmed.get(&from) == Some(&id) {
             self.unconfirmed.remove(&from);
