@@ -1,5 +1,6 @@
 //! Samples of each release, in `tests/releases`. Every later version must be able to read them.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,6 +26,9 @@ pub const BUCKETS: [&str; 7] = [
 
 /// The file with the sample cluster, and with a backup of it.
 pub const ARCHIVE: &str = "cluster.tar.gz";
+
+/// With this variable, a debug build knows a next level that exists only in tests.
+pub const NEXT_LEVEL: &str = "TEST_QUORATE_NEXT_LEVEL";
 
 /// For values that expire: nearly the latest possible expiry time.
 const EXPIRY: &str = "2036-01-01T00:00:00Z";
@@ -189,6 +193,25 @@ pub fn tar(arguments: &[&str], file: &Path, dir: &Path, names: &[&str]) {
     let mut tar = Command::new("tar");
     tar.args(arguments).arg("--file").arg(file);
     let _ = run(tar.arg("--directory").arg(dir).args(names)).expect(0);
+}
+
+/// All files below a directory, with their contents.
+///
+/// # Panics
+/// If they cannot be read.
+#[must_use]
+pub fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            found.extend(contents(&path));
+        } else {
+            let bytes = fs::read(&path).expect("a readable file");
+            found.insert(path, bytes);
+        }
+    }
+    found
 }
 
 /// The folders of all releases.

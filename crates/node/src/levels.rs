@@ -3,8 +3,9 @@
 //! The level is part of the layout, see [`quorate_ring::Layout::level`]. No version drops a level,
 //! because nodes do not rewrite old rows.
 //!
-//! To add something that earlier versions cannot read, add a level to [`LEVELS`], and refuse the
-//! new thing while the cluster has an earlier level.
+//! To add something that earlier releases cannot read, add a level to [`LEVELS`], and refuse the
+//! new thing while the cluster has an earlier level. Until the first release, raise
+//! [`quorate_protocol::FORMAT`] instead.
 
 use quorate_protocol::BucketKind;
 use quorate_storage::Level;
@@ -17,44 +18,35 @@ pub type Levels = &'static [LevelContent];
 pub struct LevelContent {
     /// The level.
     pub level: Level,
-    /// The new kinds of buckets.
+    /// The new kinds of buckets. A kind that no level lists belongs to the first one.
     pub kinds: &'static [BucketKind],
 }
 
 /// The levels that this version knows.
-pub const LEVELS: Levels = &[FIRST, SECOND];
+pub const LEVELS: Levels = &[FIRST];
 
 const FIRST: LevelContent = LevelContent {
     level: Level::FIRST,
     kinds: &[],
 };
 
-/// From this level on, nodes store dot clocks in pages and the sums of Merkle trees, copy vnodes
-/// as streams, and delete the records of a dropped bucket before their leaves (decision 41).
-pub(crate) const LARGE_NODES: u32 = 2;
-
-/// From this level on, nodes keep the generations that the creation of a bucket supersedes
-/// (decision 9).
-pub(crate) const SUPERSEDED_GENERATIONS: u32 = 2;
-
-/// From this level on, a stored record may contain purged tombstones (decision 51).
-pub(crate) const LAZY_PURGES: u32 = 2;
-
-/// From this level on, the votes of other nodes make a node avoided. Version 0.1 would not hear of
-/// them, and would go on as a second write owner.
-pub(crate) const HEALTH_VOTES: u32 = 2;
-
-/// From this level on, a node monitors only a few peers (decision 55). Version 0.1 expects reports
-/// from all nodes.
-pub(crate) const IDLE_PEERS: u32 = 2;
-
-const SECOND: LevelContent = LevelContent {
-    level: Level {
-        number: LARGE_NODES,
-        since: "0.2.0",
+/// The levels of a next version that exists only in tests of rolling upgrades. This version treats
+/// buckets of kind `redis` as new, so that its level has an effect.
+pub const TEST_LEVELS: Levels = &[
+    FIRST,
+    LevelContent {
+        level: Level {
+            number: 2,
+            since: "99.0.0",
+        },
+        kinds: &[BucketKind::Redis],
     },
-    kinds: &[BucketKind::Redis],
-};
+];
+
+const _: () = assert!(
+    TEST_LEVELS.len() == LEVELS.len() + 1,
+    "the level of the tests must follow the newest real one"
+);
 
 /// The number of the newest of these levels.
 #[must_use]

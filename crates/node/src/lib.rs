@@ -68,7 +68,9 @@ pub use config::{BucketDefaults, Config, Limits};
 pub use coordinator::request_log::words_of;
 pub use host_stats::{HostStats, PeerLink};
 #[doc(hidden)]
-pub use levels::{LEVELS, LevelContent, Levels, newest as newest_level, unknown as unknown_level};
+pub use levels::{
+    LEVELS, LevelContent, Levels, TEST_LEVELS, newest as newest_level, unknown as unknown_level,
+};
 pub use node::{Inspector, Node};
 pub use small_map::SmallMap;
 pub use time::Time;

@@ -98,7 +98,7 @@ impl Cluster {
                     *node = Some(*candidate);
                     return Ok(());
                 }
-                // A node of version 0.1 finds the request impossible.
+                // This node keeps no notifications, but another one may.
                 Answer::Refused(why @ Refusal::Impossible(_)) => why,
                 Answer::Refused(why) if why.may_succeed_elsewhere() => why,
                 answer => return Err(answer),

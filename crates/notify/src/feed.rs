@@ -231,7 +231,7 @@ impl Shared {
         let action = NotifyAction::LongPoll(poll.clone());
         let notifications = match self.cluster.ask_node(node, action).await {
             Answer::Notifications(notifications) => notifications,
-            // The node is of version 0.1, or will refuse again for another reason.
+            // The node keeps no notifications, or will refuse again for another reason.
             Answer::Refused(why) if why != Refusal::NO_NODE => return (None, Some(POLL_WAIT)),
             _ => return (None, Some(RETRY_PAUSE)),
         };

@@ -84,8 +84,8 @@ pub use maintenance::{
     TombstonesRequest, VnodeTombstones,
 };
 pub use message::{
-    BucketsRequest, DecodeError, Header, KeyChange, Merge, Message, OwnershipId, PROTOCOL_VERSION,
-    Read, ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
+    BucketsRequest, DecodeError, FORMAT, Header, KeyChange, Merge, Message, OwnershipId, Read,
+    ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
 };
 pub use node_set::{NodeSet, node_set};
 pub use notify::{

@@ -49,7 +49,7 @@ pub enum MaintenanceRequest {
     Repair(VnodeId),
     /// Return the root hashes of the Merkle trees of these vnodes. At most [`ROOTS_MAX`].
     Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<VnodeId>),
-    /// Return the next records of a vnode, in the order of your disk. Needs level 2.
+    /// Return the next records of a vnode, in the order of your disk.
     Stream(StreamRequest),
 }
 

@@ -1,7 +1,7 @@
 //! The RPC envelope of all messages between nodes and clients, and its encoding.
 //!
 //! The body of a frame is one message: its kind (1 byte), then its fields as MessagePack arrays.
-//! The TLS handshake negotiates the protocol version.
+//! The TLS handshake ensures that both sides have the same [`FORMAT`].
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -25,8 +25,12 @@ use crate::request::Request;
 use crate::trace::Trace;
 use crate::value::Value;
 
-/// The version of these messages, which the handshake negotiates.
-pub const PROTOCOL_VERSION: u16 = 1;
+/// The number of the format of all rows and messages. It is in the file `FORMAT` of each data
+/// directory, and in the handshake. A node refuses a directory or a peer with any other number.
+///
+/// **Until the first release, raise it whenever a row or a message changes.** From then on, it
+/// stays, and feature levels gate each change, because a rolling upgrade needs equal numbers.
+pub const FORMAT: u32 = 5;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -280,14 +284,14 @@ pub enum Message {
     Abandon(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<RequestId>),
 }
 
-/// Why bytes are not a message of this protocol version.
+/// Why bytes are not a message of this version.
 #[derive(Debug, Error)]
 pub enum DecodeError {
     /// The frame is empty.
     #[error("an empty frame")]
     Empty,
-    /// This protocol version has no such kind of message.
-    #[error("message kind {0} is not known to protocol version {PROTOCOL_VERSION}")]
+    /// This version has no such kind of message.
+    #[error("message kind {0} is not known to this version")]
     Kind(u8),
     /// A client sent a message that only nodes may send.
     #[error("message kind {0} is only for nodes, but a client sent it")]
@@ -399,8 +403,7 @@ fn is_of_client(kind: u8) -> bool {
 
 impl Message {
     /// What a node sends to each client before it stops. The client sends no more requests, and
-    /// closes the connection when it has all answers. No request has this id, so clients of version
-    /// 0.1 ignore the message.
+    /// closes the connection when it has all answers. No request has this id.
     pub const STOPPING: Message = Message::Answer(RequestId(0), Answer::Refused(Refusal::Draining));
 
     /// Encodes the message as the body of one frame.

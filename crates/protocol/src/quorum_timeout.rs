@@ -24,7 +24,7 @@ pub struct QuorumTimeout {
     /// The regions in which replicas are missing, if the cluster has several regions.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionReplicas>,
-    /// Why replicas have refused. `None` if none has, and in the answers of version 0.1.
+    /// Why replicas have refused. `None` if none has.
     pub refused_for: Option<QuorumCause>,
 }
 

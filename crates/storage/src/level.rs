@@ -14,6 +14,6 @@ impl Level {
     /// The level of a new data directory.
     pub const FIRST: Level = Level {
         number: 1,
-        since: "0.1.0",
+        since: "0.2.0",
     };
 }

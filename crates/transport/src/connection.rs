@@ -75,7 +75,7 @@ impl fmt::Display for CloseReason {
 
 /// The state that the handles and tasks of one connection share.
 pub(crate) struct Link {
-    level: u32,
+    level: Option<u32>,
     pub(crate) quic: quinn::Connection,
     pub(crate) outbox: Outbox,
     peer: PeerName,
@@ -416,9 +416,9 @@ impl Sender {
         self.link.quic.stats().udp_rx.datagrams
     }
 
-    /// The highest [level](Tuning::level) that both sides know.
+    /// The highest [level](Tuning::level) that both sides know. `None` if one is a client.
     #[must_use]
-    pub fn level(&self) -> u32 {
+    pub fn level(&self) -> Option<u32> {
         self.link.level
     }
 

@@ -52,15 +52,16 @@ pub enum DialError {
         /// The reason that the peer gave.
         reason: String,
     },
-    /// The peer uses another version of the protocol, or another protocol.
+    /// The peer uses another [format](quorate_protocol::FORMAT), or another protocol.
     #[error(
-        "{address} does not speak our protocol version ({ours}): are both built from compatible \
-         releases?"
+        "{address} does not speak our protocol ({ours}), so it is a build with another format: use \
+         the same build on both sides; to move the data of a cluster, back up or export with its \
+         old binary, and restore or import into a new cluster"
     )]
     Version {
         /// The dialled address.
         address: SocketAddr,
-        /// The version that this side offered.
+        /// The protocol that this side offered.
         ours: String,
     },
     /// The peer has a certificate of the cluster's CA, but is not the expected node.
@@ -215,7 +216,7 @@ fn explain(
 ) -> DialError {
     let version = || DialError::Version {
         address,
-        ours: String::from_utf8_lossy(tls::ALPN).into_owned(),
+        ours: tls::protocol(),
     };
     match error {
         ConnectionError::TimedOut => DialError::Unreachable {
@@ -320,8 +321,8 @@ pub(crate) fn explain_to_acceptor(error: &ConnectionError) -> String {
                 )
             }
             Some(NO_APPLICATION_PROTOCOL) => format!(
-                "it does not speak our protocol version ({})",
-                String::from_utf8_lossy(tls::ALPN)
+                "it does not speak our protocol ({}), so it is a build with another format",
+                tls::protocol()
             ),
             _ => local.reason.clone(),
         },

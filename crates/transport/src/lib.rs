@@ -8,7 +8,7 @@
 //!
 //! ```text
 //!   dialler                                                     acceptor
-//!      |---- QUIC handshake, mutual TLS, ALPN `quorate/1` ---------->|   both sides authenticated
+//!      |---- QUIC handshake, mutual TLS, ALPN `quorate/FORMAT` ----->|   both sides authenticated
 //!      |==== one bidirectional stream, opened by the dialler ========|
 //!      |     preamble, frame, frame, frame ...                  -->  |   requests
 //!      |  <--  preamble, frame, frame, frame ...                     |   answers

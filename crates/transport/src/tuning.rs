@@ -23,9 +23,9 @@ const SLOW_TIMERS: (Duration, Duration) = (Duration::from_secs(1_200), Duration:
 /// centre. Over longer distances, raise `initial_rtt` and `max_idle`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tuning {
-    /// The newest level of a cluster that this endpoint knows. Default 1. The handshake finds the
+    /// The newest level that this node knows. Default `None`, for a client. The handshake finds the
     /// level that both sides know, see [`Sender::level`](crate::Sender::level).
-    pub level: u32,
+    pub level: Option<u32>,
     /// The assumed round-trip time until one was measured. Default 8 ms. QUIC's own default of 333
     /// ms is meant for the internet: a lost handshake packet would then delay a LAN connection by a
     /// second.
@@ -95,7 +95,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Tuning {
-            level: 1,
+            level: None,
             initial_rtt: Duration::from_millis(8),
             keep_alive: Duration::from_millis(200),
             max_idle: Duration::from_millis(800),

@@ -7,7 +7,7 @@ mod common;
 use std::io::Write;
 use std::sync::{Arc, Mutex};
 
-use common::{ALPN, CLUSTER, calm, client, pair, raw_client, refused, run};
+use common::{CLUSTER, alpn, calm, client, pair, raw_client, refused, run};
 use quorate_transport::Authority;
 
 /// Collects the log messages of this thread.
@@ -42,7 +42,7 @@ fn a_refused_peer_is_logged_once_with_a_reason() {
             .unwrap();
         // Giving up a dial is normal: a node dials again when another node has just started.
         let issued = pair.authority.issue(&client(), common::DAY).unwrap();
-        let raw = raw_client(Some((&issued.certificate_pem, &issued.key_pem)), ALPN);
+        let raw = raw_client(Some((&issued.certificate_pem, &issued.key_pem)), &alpn());
         for _ in 0..5 {
             let dial = raw.connect(pair.node.local_addr(), "any.quorate");
             dial.unwrap().await.unwrap().close(0u32.into(), b"");
@@ -60,7 +60,7 @@ fn a_refused_peer_is_logged_once_with_a_reason() {
             refused(
                 &pair,
                 Some((&stranger.certificate_pem, &stranger.key_pem)),
-                ALPN,
+                &alpn(),
             )
             .await;
         }

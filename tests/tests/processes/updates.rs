@@ -1,10 +1,9 @@
 //! A rolling update of a cluster: to the new version, back, and again, while clients work. Then the
 //! level of the cluster rises, and the old version refuses the data.
 //!
-//! `TEST_QUORATE_OLD_BINARY` names a binary of the last release. Without it, there is only one
-//! binary. It plays both versions, because a debug build can pretend to know only the first level.
+//! The new version is this build with a next level that exists only in tests. The old version is
+//! this build as it is, or the release that `TEST_QUORATE_OLD_BINARY` names.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,13 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Refusal};
 use quorate_tests::clients::{BUCKET, Client, Quorums, Recorder};
 use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
+use quorate_tests::release::{NEXT_LEVEL, contents};
 use quorate_tests::{Cluster, quorate, run, wait_until};
 use serde_json::json;
 
-use crate::followers::{Follower, connect, poll, read_strictly};
+use crate::followers::{Follower, connect, read_strictly};
 
 const NODES: u16 = 3;
 const CLIENTS: usize = 4;
@@ -30,33 +29,28 @@ const END_MAX: Duration = Duration::from_secs(30);
 /// The watchers follow some keys of the first client.
 const WATCHED: &str = "0-1";
 
-/// With this variable, a debug build knows only the first level.
-const AS_OLD: (&str, &str) = ("TEST_QUORATE_AS_0_1", "1");
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Version {
     Old,
     New,
 }
 
-fn old_release() -> Option<PathBuf> {
-    std::env::var_os("TEST_QUORATE_OLD_BINARY").map(PathBuf::from)
+fn old_binary() -> Command {
+    let release = std::env::var_os("TEST_QUORATE_OLD_BINARY").map(PathBuf::from);
+    Command::new(release.as_deref().unwrap_or(quorate()))
 }
 
 /// The command that runs a node with this version.
 fn server(cluster: &Cluster, number: u16, version: Version) -> Command {
     let mut new = cluster.server(number);
-    match (version, old_release()) {
-        (Version::Old, Some(binary)) => {
-            let mut old = Command::new(binary);
+    match version {
+        Version::Old => {
+            let mut old = old_binary();
             old.args(new.get_args());
             old
         }
-        (Version::New, _) => new,
-        (Version::Old, None) => {
-            // Version 0.1 has no notifications.
-            new.env(AS_OLD.0, AS_OLD.1)
-                .env("QUORATE_NOTIFY_BACKLOG_BYTES", "0");
+        Version::New => {
+            new.env(NEXT_LEVEL, "1");
             new
         }
     }
@@ -77,48 +71,17 @@ fn install(cluster: &mut Cluster, number: u16, version: Version, restarting: &At
     restarting.store(0, Ordering::SeqCst);
 }
 
-/// All files below a directory, with their contents.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for entry in fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => found.extend(contents(&path)),
-            false => {
-                let bytes = fs::read(&path).expect("a readable file");
-                found.insert(path, bytes);
-            }
-        }
-    }
-    found
-}
-
 #[test]
 fn a_cluster_is_updated_node_by_node_and_back() {
-    let init = match old_release() {
-        Some(binary) => Command::new(binary),
-        None => {
-            let mut init = Command::new(quorate());
-            init.env(AS_OLD.0, AS_OLD.1);
-            init
-        }
-    };
-    let mut cluster = Cluster::init_by(init, NODES, 1, &[]);
+    let mut cluster = Cluster::init_by(old_binary(), NODES, 1, &[]);
     for number in 1..=NODES {
         let mut command = server(&cluster, number, Version::Old);
         cluster.start_node_as(number, &mut command);
     }
     cluster.await_all();
 
-    // Old nodes refuse to be listened to. A watch begins anyway, and lasts through the update.
+    // A watch lasts through the update.
     let (runtime, watcher) = connect(cluster.client_config());
-    for node in 1..=usize::from(NODES) {
-        let answer = runtime.block_on(poll(&watcher, node, &[BUCKET], None));
-        assert!(
-            matches!(answer, Answer::Refused(Refusal::Impossible(_))),
-            "{answer:?}"
-        );
-    }
     let follower = Follower::of_watch(&runtime, || watcher.bucket(BUCKET).watch_prefix(WATCHED));
     follower.expect(&json!({}));
 
@@ -180,13 +143,11 @@ fn a_cluster_is_updated_node_by_node_and_back() {
             install(&mut cluster, number, Version::New, &restarting);
         }
         let create = ["bucket", "create", "redis-0", "--kind", "redis"];
-        if old_release().is_none() {
-            let early = cluster.cli(&create).expect(1);
-            assert!(
-                early.stderr.contains("quorate cluster upgrade"),
-                "{early:?}"
-            );
-        }
+        let early = cluster.cli(&create).expect(1);
+        assert!(
+            early.stderr.contains("quorate cluster upgrade"),
+            "{early:?}"
+        );
         let status = cluster.ok(&["status"]);
         assert!(
             status.text().contains("`quorate cluster upgrade`"),

@@ -47,7 +47,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// The rows begin as version 0.1 wrote them: one for each actor, of any size.
+    /// The first rows are pages of any size, as with another [`PagedDots::split_above`].
     #[test]
     fn the_changed_pages_are_enough_to_store_the_set(old in intervals(300), new in intervals(500)) {
         let mut model = set_of(&old);

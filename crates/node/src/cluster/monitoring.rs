@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ring::{Layout, NodeId};
 
 use crate::cluster::layouts::Layouts;
-use crate::levels::IDLE_PEERS;
 
 /// The number of witnesses in a node's region. Half of four are two, so a quorum survives one
 /// machine that is down, and another one that has missed reports.
@@ -24,10 +23,10 @@ const CANDIDATES: usize = 16;
 /// This node's part of the topology. It contains no dead nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Monitoring {
-    /// This node's witnesses in the oldest live layout that contains it. Empty at level 1.
+    /// This node's witnesses in the oldest live layout that contains it.
     witnesses: BTreeSet<NodeId>,
     monitored: BTreeSet<NodeId>,
-    /// For each node: how many nodes of its region monitor it. Empty at level 1.
+    /// For each node: how many nodes of its region monitor it.
     observers: BTreeMap<NodeId, usize>,
 }
 
@@ -35,10 +34,6 @@ impl Monitoring {
     pub(crate) fn new(layouts: &Layouts, me: NodeId) -> Self {
         let mut own = Monitoring::default();
         let others = layouts.nodes().into_iter().filter(|node| *node != me);
-        if layouts.usable_level() < IDLE_PEERS {
-            own.monitored.extend(others);
-            return own;
-        }
         if layouts.node(me).is_none() {
             own.monitored.extend(others.take(NEAR));
         }
@@ -84,7 +79,7 @@ impl Monitoring {
         !self.monitored.contains(&peer)
     }
 
-    /// How many nodes of its region monitor a node. `None` at level 1, and if no node does.
+    /// How many nodes of its region monitor a node. `None` if no node does.
     pub(crate) fn observers_of(&self, node: NodeId) -> Option<usize> {
         self.observers.get(&node).copied()
     }
@@ -159,7 +154,7 @@ mod tests {
     use super::*;
 
     /// One region with three zones, and this many nodes on each machine.
-    fn layouts(machines: &[u64], level: u32) -> Layouts {
+    fn layouts(machines: &[u64]) -> Layouts {
         let nodes = (0..).zip(machines).flat_map(|(machine, nodes): (u64, _)| {
             (0..*nodes).map(move |index| NodeSpec {
                 id: NodeId(100 * machine + index),
@@ -174,7 +169,6 @@ mod tests {
         });
         let spec = LayoutSpec {
             partitions: 8,
-            level,
             ..LayoutSpec::new(nodes.collect())
         };
         Layouts::only(Layout::first(ClusterId(1), spec).expect("a valid layout"))
@@ -183,7 +177,7 @@ mod tests {
     #[test]
     fn witnesses_are_on_distinct_other_machines_and_monitor_their_node() {
         for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[1; 10], &[4; 12]] {
-            let layouts = layouts(machines, IDLE_PEERS);
+            let layouts = layouts(machines);
             for me in layouts.nodes() {
                 let own = Monitoring::new(&layouts, me);
                 let hosts = BTreeSet::from_iter(own.witnesses.iter().map(|node| node.0 / 100));
@@ -204,12 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn no_peer_is_idle_at_level_1() {
-        let count = |level| {
-            Monitoring::new(&layouts(&[4; 12], level), NodeId(0))
-                .monitored
-                .len()
-        };
-        assert_eq!((count(1), count(2)), (47, 4));
+    fn most_peers_of_a_large_cluster_are_idle() {
+        let own = Monitoring::new(&layouts(&[4; 12]), NodeId(0));
+        assert_eq!(own.monitored.len(), 4);
     }
 }

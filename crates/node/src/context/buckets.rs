@@ -23,7 +23,7 @@ impl NodeContext {
         waiter: Waiter,
         entry: BucketEntry,
     ) -> Option<(Waiter, ReplicaReply)> {
-        let is_repeated = self.buckets.repeats_creation(&entry, &self.layouts);
+        let is_repeated = self.buckets.repeats_creation(&entry);
         if !is_repeated && let Some(entry) = self.buckets.too_late(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(entry))));
         }

@@ -19,7 +19,6 @@ use quorate_ring::NodeId;
 use quorate_storage::Batch;
 
 use crate::context::NodeContext;
-use crate::levels::HEALTH_VOTES;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -317,11 +316,7 @@ impl NodeContext {
             Some((node, Suspicion { symptom, ..worst }))
         };
         self.health.suspected = votes.into_iter().filter_map(verdict).collect();
-        let may_vote = self.layouts.usable_level() >= HEALTH_VOTES;
-        let suspected = self.health.suspected.iter().filter_map(|(node, of)| {
-            let knows_it = matches!(of.symptom, Symptom::ReadsHang | Symptom::SyncsHang);
-            (may_vote || knows_it).then_some(*node)
-        });
+        let suspected = self.health.suspected.keys().copied();
         self.health.avoided = suspected.filter(|node| self.can_spare(*node)).collect();
     }
 

@@ -258,11 +258,3 @@ fn a_probation_does_not_pass_while_the_node_is_down() {
     c.run_for(2 * SECOND);
     assert_avoided(&c, Some(0));
 }
-
-#[test]
-fn votes_move_no_ownership_at_level_1() {
-    let mut c = Cluster::with_levels(&quorate_node::LEVELS[..1], &["eu"; 3], 3, calm()).rested();
-    c.run_with_delay(10 * SECOND, SECOND, |e| e.to == 0);
-    assert_eq!(c.nodes[0].symptom(), Some(Symptom::Slow));
-    assert_avoided(&c, None);
-}

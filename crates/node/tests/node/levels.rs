@@ -2,13 +2,13 @@
 //! before.
 
 use quorate_causal::Record;
-use quorate_node::LEVELS;
+use quorate_node::{LEVELS, TEST_LEVELS};
 use quorate_protocol::{Answer, ApplyLayout, BucketAction, BucketKind, Refusal, Request};
 use quorate_storage::memory::MemoryDisk;
 
 use crate::harness::*;
 
-/// A bucket that needs level 2.
+/// A bucket that needs the level of the tests.
 fn new_bucket() -> Request {
     let redis = with_kind(BucketKind::Redis);
     bucket("redis-0", BucketAction::Create(redis))
@@ -25,16 +25,16 @@ fn upgrade(c: &Cluster) -> Request {
     }))
 }
 
-/// Nodes of version 0.1, which knew one level.
+/// Nodes of this version, which do not know the level of the tests.
 fn old(spares: usize) -> Cluster {
     let regions = vec!["here"; 5 + spares];
-    let c = Cluster::with_levels(&LEVELS[..1], &regions, 5, calm());
+    let c = Cluster::with_spares(&regions, 5, calm());
     c.comparing_tables().rested()
 }
 
 fn update(c: &mut Cluster, nodes: std::ops::Range<usize>) {
     for at in nodes {
-        c.levels[at] = LEVELS;
+        c.levels[at] = TEST_LEVELS;
         c.disconnect(at);
         c.sync(at);
         c.restart(at, usize::MAX);
@@ -99,7 +99,7 @@ fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
     let [coordinator, old, ..] = c.primaries("k");
     c.disconnect(old);
     c.disks[old] = MemoryDisk::new();
-    c.levels[old] = &LEVELS[..1];
+    c.levels[old] = LEVELS;
     c.start(old);
     c.reconnect(old);
     // All other messages overtake the layouts, as they can on real connections.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, Record};
-use quorate_node::{LEVELS, Limits};
+use quorate_node::Limits;
 use quorate_protocol::{BucketKind, KeyTombstones, MaintenanceReply, MaintenanceRequest, Request};
 use quorate_storage::Family;
 
@@ -172,16 +172,6 @@ fn a_corrupt_index_row_does_not_purge_tombstones() {
     assert_eq!(c.read(1, get(&keys[0]).with(r(3))).len(), 1);
     c.store(0, put(&keys[0], "new").with(w(3)));
     assert_eq!(c.record(1, &keys[0]), raw(&c, 0, &keys[0]));
-}
-
-/// Version 0.1.0 would never collect a key that has tombstones and no index row.
-#[test]
-fn level_1_purges_eagerly() {
-    let mut c = Cluster::with_levels(&LEVELS[..1], &["eu"; 3], 3, with_gc()).rested();
-    c.store(0, put(KEY, "a"));
-    c.store(0, put(KEY, "b"));
-    collect(&mut c);
-    assert!(raw(&c, 1, KEY).tombstones().is_empty());
 }
 
 #[test]

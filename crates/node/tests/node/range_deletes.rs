@@ -1,6 +1,6 @@
 //! Range deletes of dropped buckets, and of vnodes that have moved away.
 
-use quorate_node::{LEVELS, Limits};
+use quorate_node::Limits;
 use quorate_protocol::{Answer, BucketAction, Request};
 use quorate_storage::Family;
 
@@ -166,17 +166,4 @@ fn the_drop_of_a_small_bucket_does_not_read_the_leaves_of_a_large_one() {
         read
     });
     assert!(2 * many < 3 * few, "{few} and {many} bytes");
-}
-
-/// Version 0.1 may continue the purge, and finds leaves only by their records.
-#[test]
-fn at_level_1_no_leaf_outlives_its_record() {
-    let mut c = Cluster::with_levels(&LEVELS[..1], &["here"; 3], 3, limits()).rested();
-    fill(&mut c, KEYS);
-    c.call(0, drop_bucket());
-    for _ in 0..2 * KEYS {
-        c.run_in_steps(MS, MS);
-        assert_eq!(c.rows(0, Family::Trees), c.rows(0, Family::Records));
-    }
-    assert_eq!(rows(&c, 0), [0; 3]);
 }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
-use quorate_node::{LEVELS, Levels};
 use quorate_protocol::{
     BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply, RequestId,
     RootRequest, StreamPage, StreamRequest, Work,
@@ -228,22 +227,4 @@ fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
         .map(|r| (r.bucket, &r.key[..]))
         .collect();
     assert_eq!(keys, [(BucketId::new(BUCKET, 1), &b"key"[..])]);
-}
-
-/// Version 0.1 must be able to read all that is sent and stored.
-#[test]
-fn level_1_has_no_streams_no_pages_and_no_stored_sums() {
-    const FIRST: Levels = &[LEVELS[0]];
-    let mut c = Cluster::with_levels(FIRST, &["here"; 3], 3, calm());
-    c.run_for(2 * SECOND);
-    let mut filled = Filled::of(c, 500);
-    // Node 2 gets every other dot.
-    (0..500).for_each(|i| filled.put(i, if i % 2 == 0 { &[0, 1, 2] } else { &[0, 1] }));
-    assert_eq!(filled.c.disks[2].keys(Family::Vnodes).len(), 1);
-    filled.lose_disk();
-    filled.recover();
-    filled.c.stop_and_start(2);
-    assert!(!filled.c.log.contains("Stream"));
-    let rows = filled.c.disks[2].keys(Family::Meta);
-    assert!(!rows.iter().any(|row| row.starts_with(b"sums")));
 }

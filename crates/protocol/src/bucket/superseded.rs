@@ -15,7 +15,7 @@ use crate::bucket::{BucketEntry, Properties};
 /// The prefix of the names of superseded generations. It is reserved, like all with `quorate.`.
 const PREFIX: &str = "quorate.superseded.";
 
-/// The earlier generations of a bucket that were not dropped. Needs level 2.
+/// The earlier generations of a bucket that were not dropped.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Superseded {

@@ -91,7 +91,7 @@ fn same<T: PartialEq + Debug, E: Debug>(
 
 /// One message of each kind, from the golden file.
 fn messages_known() -> Vec<Vec<u8>> {
-    let golden = include_str!("../golden/v1.txt");
+    let golden = include_str!("../golden/messages.txt");
     let lines = golden.lines().filter(|line| !line.starts_with('#'));
     let hex = lines.filter_map(|line| line.split_once(' '));
     let byte = |hex: &str, at: usize| u8::from_str_radix(&hex[at..at + 2], 16);

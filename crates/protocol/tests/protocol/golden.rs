@@ -1,6 +1,5 @@
-//! The encoding of protocol version 1. During an upgrade, nodes of two releases talk to each other.
-//! Once there is a release, this encoding may therefore change only together with
-//! [`PROTOCOL_VERSION`].
+//! The encoding of messages. Until the first release, it may change only together with [`FORMAT`].
+//! After that, the messages of all releases must stay as they are.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,8 +14,20 @@ use crate::common;
 const UPDATE: &str = "QUORATE_UPDATE_GOLDEN";
 
 fn file() -> PathBuf {
-    let name = format!("tests/golden/v{PROTOCOL_VERSION}.txt");
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/messages.txt")
+}
+
+/// The files with the messages of each release.
+fn files_of_releases() -> Vec<PathBuf> {
+    let releases = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");
+    let folders = fs::read_dir(releases).unwrap();
+    let files = folders.map(|folder| folder.unwrap().path().join("messages.txt"));
+    files.filter(|file| file.exists()).collect()
+}
+
+/// The first line of a file with messages of this format.
+fn heading() -> String {
+    format!("# Messages of format {FORMAT}: a name and the body of a frame in hexadecimal.\n")
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -33,15 +44,20 @@ fn bytes(hex: &str) -> Bytes {
 #[test]
 fn the_encoding_of_messages_does_not_change() {
     let mut written = format!(
-        "# Messages of protocol version {PROTOCOL_VERSION}: a name and the body of a \
-         frame in hexadecimal.\n\
-         # Rewritten by `{UPDATE}=1 cargo test -p quorate-protocol golden`; \
-         the messages are in tests/protocol/common.\n"
+        "{}# Rewritten by `{UPDATE}=1 cargo test -p quorate-protocol golden`; \
+         the messages are in tests/protocol/common.\n",
+        heading()
     );
     for (name, message) in common::specimens() {
         writeln!(written, "{name} {}", hex(&message.encode())).unwrap();
     }
     if std::env::var_os(UPDATE).is_some() {
+        let before = fs::read_to_string(file()).unwrap_or_default();
+        let is_raised = !before.starts_with(&heading());
+        assert!(
+            before == written || is_raised || !files_of_releases().is_empty(),
+            "the messages have changed: raise `FORMAT` first"
+        );
         fs::write(file(), &written).unwrap();
     }
     let golden = fs::read_to_string(file()).unwrap_or_default();
@@ -129,24 +145,23 @@ fn a_layout_in_json_may_get_new_members() {
     assert_eq!(read, layout);
 }
 
-/// Messages of earlier releases are read, and written again with the same bytes.
+/// Messages of all releases, and of this build, are read and written again with the same bytes.
 #[test]
 fn messages_of_all_releases_are_understood() {
-    let releases = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");
-    let mut count = 0;
-    for release in fs::read_dir(releases).unwrap() {
-        let file = release.unwrap().path().join("messages.txt");
-        for line in fs::read_to_string(file).unwrap_or_default().lines() {
-            let Some((name, hex)) = line.split_once(' ').filter(|_| !line.starts_with('#')) else {
-                continue;
-            };
+    let is_updating = std::env::var_os(UPDATE).is_some();
+    let own = (!is_updating).then(file);
+    for file in files_of_releases().into_iter().chain(own) {
+        let text = fs::read_to_string(&file).unwrap();
+        let file = file.display();
+        assert!(text.starts_with(&heading()), "{file} has another format");
+        assert!(text.lines().count() > 100, "{file} has too few messages");
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
+            let (name, hex) = line.split_once(' ').unwrap();
             let frame = bytes(hex);
             let message = Message::decode(&frame).unwrap_or_else(|why| panic!("{name}: {why}"));
             assert_eq!(message.encode(), frame, "{name}");
-            count += 1;
         }
     }
-    assert!(count > 100, "only {count} messages");
 }
 
 /// The name of a value's variant.

@@ -67,7 +67,7 @@ fn a_layout_survives_json_and_messagepack() {
         .next(nodes(&[(1, 0), (7, 0), (2, 1)]))
         .unwrap();
     let json = serde_json::to_string(&layout).unwrap();
-    // Nodes of earlier versions do not know this field, and must be able to read the layout.
+    // A node that is alone on its machine needs no such field.
     assert!(!json.contains("machine"));
     let back: Layout = serde_json::from_str(&json).unwrap();
     assert_eq!(back, layout);

@@ -449,7 +449,7 @@ fn tuning(checked: &Checked, network: Network) -> Tuning {
         },
     };
     Tuning {
-        level: newest_level(levels()),
+        level: Some(newest_level(levels())),
         probes_on_demand: true,
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),

@@ -328,7 +328,7 @@ impl World {
         let spec = LayoutSpec {
             partitions: profile.partitions,
             replicas: profile.copies,
-            level: newest_level(World::first_levels(profile)),
+            level: newest_level(LEVELS),
             ..LayoutSpec::new((0..nodes).map(spec).collect())
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
@@ -485,7 +485,7 @@ impl World {
                 node: None,
                 backlogs: notify::new_backlogs(i, 0),
                 disk: MemoryDisk::new(),
-                levels: World::first_levels(profile),
+                levels: LEVELS,
                 epoch: 0,
                 paused: false,
                 missed: Vec::new(),

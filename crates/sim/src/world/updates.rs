@@ -1,11 +1,11 @@
-//! Rolling upgrades from version 0.1 to this one, and downgrades, under load and faults. At the
+//! Rolling upgrades from this version to a next one, and downgrades, under load and faults. At the
 //! end, all nodes run the new version, and the cluster's feature level rises.
 //!
-//! The new level allows buckets of kind `redis`. An operator tries again and again to create one. A
-//! node of the old version must never have such a bucket in its table, because the real old version
-//! could not read it.
+//! The new version has [`TEST_LEVELS`], so it allows buckets of kind `redis` only at its new level.
+//! An operator tries again and again to create one. A node of the old version must never have such
+//! a bucket in its table, because a real old version cannot read what a later level adds.
 
-use quorate_node::LevelContent;
+use quorate_node::{LevelContent, TEST_LEVELS};
 use quorate_protocol::{BucketEntry, BucketKind};
 
 use super::*;
@@ -13,14 +13,12 @@ use super::*;
 /// The new version with the defect [`Mutant::ForgetLevel`]: it does not know that something needs
 /// the new level.
 const FORGETFUL_LEVELS: Levels = &[
-    LEVELS[0],
+    TEST_LEVELS[0],
     LevelContent {
         kinds: &[],
-        ..LEVELS[1]
+        ..TEST_LEVELS[1]
     },
 ];
-/// The levels that the old version knows.
-const OLD_LEVELS: Levels = &[LEVELS[0]];
 /// The mean time between two steps of the operators, in microseconds.
 const STEP_US: u64 = 1_000_000;
 /// How long nodes take to connect after a start.
@@ -38,23 +36,15 @@ impl World {
         }
     }
 
-    /// The levels that all nodes know at first.
-    pub(super) fn first_levels(profile: &Profile) -> Levels {
-        match profile.updates {
-            true => OLD_LEVELS,
-            false => LEVELS,
-        }
-    }
-
     fn new_version(&self) -> Levels {
         match self.profile.mutant {
             Some(Mutant::ForgetLevel) => FORGETFUL_LEVELS,
-            _ => LEVELS,
+            _ => TEST_LEVELS,
         }
     }
 
     fn is_new(&self, i: usize) -> bool {
-        self.slots[i].levels.len() > OLD_LEVELS.len()
+        self.slots[i].levels.len() > LEVELS.len()
     }
 
     /// Whether the old version can read the data of this node, and an operator may install it.
@@ -114,11 +104,7 @@ impl World {
         disk.sync_up_to(disk.pending().last);
         self.crash(i, false);
         let is_new = !self.is_new(i) || !self.may_be_old(i);
-        self.slots[i].levels = if is_new {
-            self.new_version()
-        } else {
-            OLD_LEVELS
-        };
+        self.slots[i].levels = if is_new { self.new_version() } else { LEVELS };
         *self.accidents.entry("other version").or_default() += 1;
         self.start(i);
     }
@@ -138,7 +124,7 @@ impl World {
                     .accidents
                     .entry("old version after the upgrade")
                     .or_default() += 1;
-                self.slots[i].levels = OLD_LEVELS;
+                self.slots[i].levels = LEVELS;
             }
         } else if !self.is_new(i) {
             self.slots[i].levels = self.new_version();

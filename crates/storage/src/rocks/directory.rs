@@ -1,8 +1,8 @@
-//! The data directory: its lock file and its format version.
+//! The data directory: its lock file, its format and its level.
 //!
 //! ```text
 //!   DIR/LOCK         locked (flock) by the process that uses the directory; contains its id
-//!   DIR/FORMAT       the level of the directory; exists only if the directory is complete
+//!   DIR/FORMAT       its format and its level; exists only if the directory is complete
 //!   DIR/FORMAT.new   the same, while the directory is being created, or its level rises
 //!   DIR/db/          the RocksDB database
 //! ```
@@ -26,13 +26,23 @@ const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_DRAFT: &str = "FORMAT.new";
 const DATABASE: &str = "db";
-/// The first line of a FORMAT file: the level, and the first version that reads it. It never
-/// changes, because every version must be able to say which version the directory needs.
-const FORMAT_WORDS: [&str; 2] = ["quorate data directory, level ", ", since version "];
-/// The beginning of this line before version 0.1.0.
-const OLD_FORMAT_WORDS: &str = "quorate data directory, format ";
+/// The beginning of the FORMAT file of every build, also of version 0.1.0.
+const FORMAT_START: &str = "quorate data directory, ";
+/// The rest of its first line has these words before the format, before the level, and before the
+/// first version that reads the level. They never change, because every version must be able to
+/// say which version the directory needs.
+const FORMAT_WORDS: [&str; 3] = ["format ", ", level ", ", since version "];
 /// The maximum size of a FORMAT file. A longer file was not written by Quorate.
 const FORMAT_BYTES_MAX: u64 = 256;
+
+/// The data that the caller can read. Any other data directory is refused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Readable {
+    /// The number of the format of all rows. A new directory gets this number.
+    pub format: u32,
+    /// The newest level that the caller knows.
+    pub newest_level: u32,
+}
 
 /// Why a data directory was not opened. Each variant says whether anything in the directory was
 /// changed.
@@ -68,16 +78,21 @@ pub enum OpenError {
         /// The first version that knows the level of the directory.
         since: String,
     },
-    /// The directory was written before version 0.1.0. Nothing was changed.
+    /// The directory has another format than this build. Nothing was changed.
     #[error(
-        "data directory {} was written before version 0.1.0, and later versions cannot read it: \
-         export the data with the old version (`quorate export`), and import it into a new cluster \
-         (`quorate import`)",
+        "data directory {} was written by another build ({found}), and this build reads only \
+         format {format}: back up or export with the old binary (`quorate backup create`, \
+         `quorate export`), and restore or import into a new cluster with this one \
+         (`quorate backup restore`, `quorate import`)",
         dir.display()
     )]
-    TooOld {
+    Format {
         /// The directory.
         dir: PathBuf,
+        /// What its FORMAT file says.
+        found: String,
+        /// The format of this build.
+        format: u32,
     },
     /// The directory contains other files, and no FORMAT file. Nothing was changed.
     #[error(
@@ -150,6 +165,8 @@ pub(super) struct Directory {
     dir: PathBuf,
     /// Whether the database must still be created.
     fresh: bool,
+    /// The format in its FORMAT file.
+    format: u32,
     /// The level in its FORMAT file.
     level: u32,
     /// The lock is held while this file is open.
@@ -159,16 +176,17 @@ pub(super) struct Directory {
 impl Directory {
     /// Locks the directory for this process. Creates the directory if it does not exist, and starts
     /// a new one if it is empty.
-    pub(super) fn claim(dir: &Path, newest_level: u32) -> Result<Directory, OpenError> {
+    pub(super) fn claim(dir: &Path, readable: Readable) -> Result<Directory, OpenError> {
         // Inspect the directory before it is locked as well as after, because creating the lock
         // file would already change it.
-        inspect(dir, newest_level)?;
+        inspect(dir, readable)?;
         make(dir)?;
         let lock = take_lock(dir)?;
-        let state = inspect(dir, newest_level)?;
+        let state = inspect(dir, readable)?;
         let directory = Directory {
             dir: dir.to_owned(),
             fresh: state == State::Fresh,
+            format: readable.format,
             level: match state {
                 State::Complete(level) => level,
                 State::Fresh => Level::FIRST.number,
@@ -236,8 +254,12 @@ impl Directory {
         let draft = self.dir.join(FORMAT_DRAFT);
         let write = || {
             let mut file = File::create(&draft)?;
-            let [before, between] = FORMAT_WORDS;
-            writeln!(file, "{before}{}{between}{}", level.number, level.since)?;
+            let [before_format, before_level, before_since] = FORMAT_WORDS;
+            writeln!(
+                file,
+                "{FORMAT_START}{before_format}{}{before_level}{}{before_since}{}",
+                self.format, level.number, level.since
+            )?;
             file.sync_all()
         };
         write().map_err(failed("write", &draft))?;
@@ -246,7 +268,7 @@ impl Directory {
 }
 
 /// Inspects the directory without a change to it.
-fn inspect(dir: &Path, newest_level: u32) -> Result<State, OpenError> {
+fn inspect(dir: &Path, readable: Readable) -> Result<State, OpenError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(State::Fresh),
@@ -261,15 +283,16 @@ fn inspect(dir: &Path, newest_level: u32) -> Result<State, OpenError> {
     let has = |name: &str| names.iter().any(|n| n == name);
 
     if has(FORMAT_FILE) {
-        let (level, since) = read_format(dir, FORMAT_FILE)?.ok_or_else(|| OpenError::Corrupt {
+        let found = read_format(dir, FORMAT_FILE, readable.format)?;
+        let (level, since) = found.ok_or_else(|| OpenError::Corrupt {
             dir: dir.to_owned(),
             what: "its FORMAT file is not valid".to_owned(),
         })?;
-        if level > newest_level {
+        if level > readable.newest_level {
             return Err(OpenError::Level {
                 dir: dir.to_owned(),
                 found: level,
-                newest: newest_level,
+                newest: readable.newest_level,
                 since,
             });
         }
@@ -286,7 +309,7 @@ fn inspect(dir: &Path, newest_level: u32) -> Result<State, OpenError> {
 
     // `lost+found` exists if the directory is the root of a file system.
     let mut known_names = vec![LOCK_FILE, FORMAT_DRAFT, "lost+found"];
-    if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT)?.is_some() {
+    if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT, readable.format)?.is_some() {
         // The draft is on disk before the creation of the database starts.
         known_names.push(DATABASE);
     }
@@ -303,24 +326,30 @@ fn inspect(dir: &Path, newest_level: u32) -> Result<State, OpenError> {
 }
 
 /// The level that a FORMAT file names, and the first version that reads it. `None` if Quorate did
-/// not write the file.
-fn read_format(dir: &Path, name: &str) -> Result<Option<(u32, String)>, OpenError> {
+/// not write the whole file.
+///
+/// # Errors
+/// [`OpenError::Format`] if the file does not name `format`.
+fn read_format(dir: &Path, name: &str, format: u32) -> Result<Option<(u32, String)>, OpenError> {
     let path = dir.join(name);
     let mut bytes = Vec::new();
     File::open(&path)
         .and_then(|file| file.take(FORMAT_BYTES_MAX).read_to_end(&mut bytes))
         .map_err(failed("read", &path))?;
     let text = String::from_utf8_lossy(&bytes);
-    let line = text.lines().next().unwrap_or_default();
-    if line.starts_with(OLD_FORMAT_WORDS) {
-        return Err(OpenError::TooOld {
+    let line = text.split_once('\n').map(|(line, _)| line);
+    let Some(found) = line.and_then(|line| line.strip_prefix(FORMAT_START)) else {
+        return Ok(None);
+    };
+    let [before_format, before_level, before_since] = FORMAT_WORDS;
+    let Some(rest) = found.strip_prefix(&format!("{before_format}{format}{before_level}")) else {
+        return Err(OpenError::Format {
             dir: dir.to_owned(),
+            found: found.to_owned(),
+            format,
         });
-    }
-    let [before, between] = FORMAT_WORDS;
-    let words = line
-        .strip_prefix(before)
-        .and_then(|rest| rest.split_once(between));
+    };
+    let words = rest.split_once(before_since);
     Ok(words.and_then(|(level, since)| {
         let level = level.parse().ok().filter(|&level| level > 0)?;
         Some((level, since.to_owned()))
@@ -406,8 +435,13 @@ mod tests {
         found
     }
 
+    const READABLE: Readable = Readable {
+        format: 7,
+        newest_level: 1,
+    };
+
     fn claim(dir: &Path) -> Result<Directory, OpenError> {
-        Directory::claim(dir, Level::FIRST.number)
+        Directory::claim(dir, READABLE)
     }
 
     /// Returns the error, after a check that nothing was changed.
@@ -434,7 +468,7 @@ mod tests {
         let format = std::fs::read_to_string(dir.join(FORMAT_FILE)).unwrap();
         assert_eq!(
             format,
-            "quorate data directory, level 1, since version 0.1.0\n"
+            "quorate data directory, format 7, level 1, since version 0.2.0\n"
         );
         let mode = dir.metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o700, "only its owner may enter it");
@@ -491,33 +525,48 @@ mod tests {
         complete(temp.path());
         let next = Level {
             number: 2,
-            since: "0.2.0",
+            since: "0.3.0",
         };
         claim(temp.path()).unwrap().mark_level(next).unwrap();
         let message = refusal(temp.path()).to_string();
         assert!(message.contains("has level 2"), "{message}");
         assert!(
-            message.contains("install version 0.2.0 or later"),
+            message.contains("install version 0.3.0 or later"),
             "{message}"
         );
         // The same if the lock file is missing, as in a copy.
         std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
         assert!(matches!(refusal(temp.path()), OpenError::Level { .. }));
         // A version that knows both levels never lowers it.
-        let mut directory = Directory::claim(temp.path(), next.number).unwrap();
+        let both = Readable {
+            newest_level: next.number,
+            ..READABLE
+        };
+        let mut directory = Directory::claim(temp.path(), both).unwrap();
         directory.mark_level(Level::FIRST).unwrap();
         drop(directory);
         assert!(matches!(refusal(temp.path()), OpenError::Level { .. }));
     }
 
     #[test]
-    fn a_directory_from_before_the_first_release_is_refused() {
+    fn every_other_format_is_refused() {
         let temp = tempfile::tempdir().unwrap();
         complete(temp.path());
-        let words = format!("{OLD_FORMAT_WORDS}4\n");
-        std::fs::write(temp.path().join(FORMAT_FILE), words).unwrap();
-        let message = refusal(temp.path()).to_string();
-        assert!(message.contains("quorate export"), "{message}");
+        std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
+        for found in [
+            "format 4",
+            "level 1, since version 0.1.0",
+            "level 2, since version 0.2.0",
+            "format 6, level 1, since version 0.2.0",
+            "format 8, level 1, since version 0.2.0",
+            "format 70, level 1, since version 0.2.0",
+        ] {
+            let line = format!("{FORMAT_START}{found}\n");
+            std::fs::write(temp.path().join(FORMAT_FILE), line).unwrap();
+            let message = refusal(temp.path()).to_string();
+            assert!(message.contains(found), "{message}");
+            assert!(message.contains("quorate export"), "{message}");
+        }
     }
 
     #[test]
@@ -547,7 +596,7 @@ mod tests {
         assert!(claim(temp.path()).unwrap().is_fresh());
         // The draft is written before any database, so a torn draft means that there is none.
         std::fs::remove_dir(temp.path().join(DATABASE)).unwrap();
-        std::fs::write(temp.path().join(FORMAT_DRAFT), "quor").unwrap();
+        std::fs::write(temp.path().join(FORMAT_DRAFT), FORMAT_START).unwrap();
         assert!(claim(temp.path()).unwrap().is_fresh());
     }
 }

@@ -64,7 +64,7 @@ use reads::ReadMemory;
 use space::Space;
 
 pub use counters::{Counters, Distribution};
-pub use directory::OpenError;
+pub use directory::{OpenError, Readable};
 pub use options::{Durability, RocksOptions};
 pub use transient::is_transient;
 
@@ -73,14 +73,15 @@ pub use transient::is_transient;
 /// ```
 /// use std::sync::mpsc::channel;
 ///
-/// use quorate_storage::rocks::{Rocks, RocksOptions};
+/// use quorate_storage::rocks::{Readable, Rocks, RocksOptions};
 /// use quorate_storage::{Batch, CommitEvent, Family, DurabilityLevel, Storage};
 ///
 /// # let dir = tempfile::tempdir()?;
 /// # let dir = dir.path();
 /// let (tell, events) = channel();
 /// let on_event = Box::new(move |event| drop(tell.send(event)));
-/// let mut rocks = Rocks::open(dir, RocksOptions::default(), on_event)?;
+/// let readable = Readable { format: 1, newest_level: 1 };
+/// let mut rocks = Rocks::open(dir, readable, RocksOptions::default(), on_event)?;
 ///
 /// let mut batch = Batch::new();
 /// batch.put(Family::Records, "milk", "2 litres");
@@ -142,10 +143,11 @@ impl Rocks {
     /// See [`OpenError`], which also says in which state each error leaves the directory.
     pub fn open(
         dir: &Path,
+        readable: Readable,
         options: RocksOptions,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
-        let mut directory = Directory::claim(dir, options.newest_level)?;
+        let mut directory = Directory::claim(dir, readable)?;
         let path = directory.database();
         // Before it returns, recovery flushes the content of the log to synced files, because
         // `avoid_flush_during_recovery` is off by default. So all data that the last process left
@@ -184,10 +186,11 @@ impl Rocks {
     /// See [`OpenError`]. A directory without a database is refused.
     pub fn open_read_only(
         dir: &Path,
+        readable: Readable,
         options: RocksOptions,
         reason: String,
     ) -> Result<Rocks, OpenError> {
-        let directory = Directory::claim(dir, options.newest_level)?;
+        let directory = Directory::claim(dir, readable)?;
         let path = directory.database();
         directory.sync_logs()?;
         let opened = DB::open_cf_descriptors_read_only(

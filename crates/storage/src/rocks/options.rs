@@ -5,7 +5,7 @@ use rocksdb::{
     DBRecoveryMode, Env, LogLevel, LruCacheOptions, Options,
 };
 
-use crate::{Family, Level};
+use crate::Family;
 
 /// When a batch counts as written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -40,8 +40,6 @@ pub struct RocksOptions {
     pub compactions_max: usize,
     /// The number of databases in this process. They share the threads for flushes and compactions.
     pub databases_in_process: usize,
-    /// The newest level that the caller knows. A directory of a later level is refused.
-    pub newest_level: u32,
     /// Maximum number of files that the database has open, at least 64. 512 by default: a process
     /// may commonly have 1024 open, and the other half is left for sockets.
     pub open_files_max: u32,
@@ -56,7 +54,6 @@ impl Default for RocksOptions {
             file_bytes: 64 << 20,
             compactions_max: 1,
             databases_in_process: 1,
-            newest_level: Level::FIRST.number,
             open_files_max: 512,
         }
     }

@@ -431,7 +431,8 @@ mod rocks {
                 durability: self.durability,
                 ..RocksOptions::default()
             };
-            let rocks = Rocks::open(self.dir.path(), options, on_event).unwrap();
+            let rocks =
+                Rocks::open(self.dir.path(), crate::rocks::READABLE, options, on_event).unwrap();
             self.open = Some((rocks, events));
             self.written = CommitSeq(0);
         }

@@ -12,6 +12,8 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{ColumnFamilyDescriptor, DB, Options};
 use tempfile::tempdir;
 
+use crate::rocks::READABLE;
+
 const LARGE: usize = 1 << 20;
 const COUNT: u32 = 64;
 /// How long to wait for compactions in the background.
@@ -30,7 +32,7 @@ fn open(dir: &Path) -> Rocks {
         durability: Durability::Os,
         ..RocksOptions::default()
     };
-    Rocks::open(dir, options, Box::new(|_| ())).expect("it opens")
+    Rocks::open(dir, READABLE, options, Box::new(|_| ())).expect("it opens")
 }
 
 /// Closes the database and opens it again. Afterwards, everything that was only in the log is in

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use quorate_storage::rocks::{Durability, OpenError, Rocks, RocksOptions};
+use quorate_storage::rocks::{Durability, OpenError, Readable, Rocks, RocksOptions};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Priority, Storage,
     StorageError, Wanted,
@@ -17,6 +17,11 @@ use tempfile::tempdir;
 
 /// Longer than any write takes. Only a failing test waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) const READABLE: Readable = Readable {
+    format: 1,
+    newest_level: 1,
+};
 
 fn try_open(
     dir: &Path,
@@ -30,7 +35,7 @@ fn try_open(
         durability,
         ..RocksOptions::default()
     };
-    Ok((Rocks::open(dir, options, on_event)?, events))
+    Ok((Rocks::open(dir, READABLE, options, on_event)?, events))
 }
 
 fn open(dir: &Path, durability: Durability) -> (Rocks, Receiver<CommitEvent>) {
@@ -254,7 +259,7 @@ fn a_refused_open_changes_nothing() {
     let current = std::fs::read(&format).unwrap();
     std::fs::write(
         &format,
-        "quorate data directory, level 7, since version 0.7.0\n",
+        "quorate data directory, format 1, level 7, since version 0.7.0\n",
     )
     .unwrap();
     let before = content(dir.path());
@@ -581,7 +586,8 @@ fn a_database_on_a_full_disk_can_be_opened_for_reads() {
     let before = content(dir.path());
     let reason = "no space left".to_owned();
     let options = RocksOptions::default();
-    let mut rocks = Rocks::open_read_only(dir.path(), options.clone(), reason.clone()).unwrap();
+    let mut rocks =
+        Rocks::open_read_only(dir.path(), READABLE, options.clone(), reason.clone()).unwrap();
     let read = |rocks: &Rocks, key: &[u8]| rocks.get(Family::Records, key).unwrap();
     assert_eq!(read(&rocks, b"last").as_deref(), Some(&b"v"[..]));
     assert_eq!(
@@ -606,7 +612,7 @@ fn a_database_on_a_full_disk_can_be_opened_for_reads() {
     assert!(rocks.get(Family::Meta, b"early").unwrap().is_none());
     drop(rocks);
     let empty = tempdir().unwrap();
-    assert!(Rocks::open_read_only(empty.path(), options, String::new()).is_err());
+    assert!(Rocks::open_read_only(empty.path(), READABLE, options, String::new()).is_err());
 }
 
 fn until_it_fails(dir: &Path) {

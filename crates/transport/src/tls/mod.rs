@@ -10,6 +10,7 @@ mod verify;
 use std::sync::{Arc, OnceLock};
 
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
+use quorate_protocol::FORMAT;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{cipher_suite, kx_group};
 use rustls::sign::SingleCertAndKey;
@@ -20,28 +21,29 @@ pub use credentials::{Credentials, CredentialsError, PemText, Validity};
 
 use crate::identity::{Identity, PeerName};
 
-/// The protocol and its version. A connection is established only if both sides offer it.
-pub const ALPN: &[u8] = b"quorate/1";
+/// The ALPN name of the protocol with its format. Both sides of a connection must offer it.
+pub(crate) fn protocol() -> String {
+    format!("quorate/{FORMAT}")
+}
+
+/// Between nodes, the name of the protocol ends with this and a level.
+const LEVEL: &str = "+level";
 
 /// The protocols of an endpoint that knows the levels up to this one, the preferred one first. An
 /// acceptor chooses the first of its protocols that the dialler offers too.
-fn protocols(level: u32) -> Vec<Vec<u8>> {
-    let later = (2..=level).rev().map(|level| format!("{LEVEL}{level}"));
-    let later = later.map(|suffix| [ALPN, suffix.as_bytes()].concat());
-    later.chain([ALPN.to_vec()]).collect()
+fn protocols(newest_level: Option<u32>) -> Vec<Vec<u8>> {
+    let levels = newest_level
+        .into_iter()
+        .flat_map(|newest| (1..=newest).rev());
+    let names = levels.map(|level| format!("{}{LEVEL}{level}", protocol()));
+    names.chain([protocol()]).map(String::into_bytes).collect()
 }
 
-/// From level 2 on, the name of the protocol ends with this and the level.
-const LEVEL: &str = "+level";
-
-/// The highest level that both sides of an established connection know.
-pub(crate) fn shared_level(quic: &quinn::Connection) -> u32 {
-    let level = || {
-        let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
-        let protocol = String::from_utf8(handshake.protocol?).ok()?;
-        protocol.split_once(LEVEL)?.1.parse().ok()
-    };
-    level().unwrap_or(1)
+/// The highest level that both sides of an established connection know, if both have named levels.
+pub(crate) fn shared_level(quic: &quinn::Connection) -> Option<u32> {
+    let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
+    let protocol = String::from_utf8(handshake.protocol?).ok()?;
+    protocol.split_once(LEVEL)?.1.parse().ok()
 }
 
 /// The node that a dialler wants to reach.
@@ -109,7 +111,7 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The configuration for accepting. Clients must show a certificate of this CA and this cluster.
-pub(crate) fn node_config(credentials: &Credentials, level: u32) -> quinn::ServerConfig {
+pub(crate) fn node_config(credentials: &Credentials, level: Option<u32>) -> quinn::ServerConfig {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
@@ -123,7 +125,11 @@ pub(crate) fn node_config(credentials: &Credentials, level: u32) -> quinn::Serve
 }
 
 /// The configuration for one dial.
-pub(crate) fn dial_config(credentials: &Credentials, expected: Expected, level: u32) -> DialTls {
+pub(crate) fn dial_config(
+    credentials: &Credentials,
+    expected: Expected,
+    level: Option<u32>,
+) -> DialTls {
     let verifier = verify::DialVerifier::new(credentials, expected);
     let presented = verifier.presented();
     let mut config = rustls::ClientConfig::builder_with_provider(provider())

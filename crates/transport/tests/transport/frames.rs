@@ -374,8 +374,17 @@ fn addresses_are_resolved() {
 #[test]
 fn both_sides_learn_the_highest_level_that_they_share() {
     run(async {
-        for (accepting, dialling, shared) in [(1, 2, 1), (2, 1, 1), (2, 2, 2), (3, 2, 2), (2, 3, 2)]
-        {
+        let of_nodes = [
+            [1, 1, 1],
+            [1, 2, 1],
+            [2, 1, 1],
+            [2, 2, 2],
+            [3, 2, 2],
+            [2, 3, 2],
+        ];
+        let of_nodes = of_nodes.into_iter().map(|levels| levels.map(Some));
+        let of_client = [Some(2), None, None];
+        for [accepting, dialling, shared] in of_nodes.chain([of_client]) {
             let knowing = |level| Tuning { level, ..calm() };
             let mut pair = pair(knowing(accepting));
             let own = common::credentials(&pair.authority, Identity::Node(2));

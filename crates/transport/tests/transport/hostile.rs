@@ -10,7 +10,9 @@ use quorate_transport::{
     Authority, CloseReason, DialError, Endpoint, Expected, Identity, Tuning, Violation,
 };
 
-use crate::common::{self, CLUSTER, Pair, any, calm, client, pair, raw_client, raw_peer, run};
+use crate::common::{
+    self, CLUSTER, Pair, alpn, any, calm, client, pair, raw_client, raw_peer, run,
+};
 
 /// The code and the reason with which the node closed a raw connection.
 fn closed_with(error: ConnectionError) -> (u64, String) {
@@ -202,7 +204,7 @@ fn a_silent_dialler_is_disconnected_and_delays_no_other() {
         let mut pair = pair(tuning);
         let issued = pair.authority.issue(&client(), common::DAY).unwrap();
         let shown = Some((&issued.certificate_pem[..], &issued.key_pem[..]));
-        let raw = raw_client(shown, b"quorate/1");
+        let raw = raw_client(shown, &alpn());
         let mute = raw
             .connect(pair.node.local_addr(), "any.quorate")
             .unwrap()
@@ -220,10 +222,7 @@ fn a_stream_without_the_preamble_is_refused() {
     run(async {
         let pair = pair(calm());
         let issued = pair.authority.issue(&client(), common::DAY).unwrap();
-        let raw = raw_client(
-            Some((&issued.certificate_pem, &issued.key_pem)),
-            b"quorate/1",
-        );
+        let raw = raw_client(Some((&issued.certificate_pem, &issued.key_pem)), &alpn());
         let connection = raw
             .connect(pair.node.local_addr(), "any.quorate")
             .unwrap()
@@ -261,7 +260,7 @@ fn stalled_handshakes_do_not_block_new_peers() {
         let mut pair = pair(without_timeout(places));
         let issued = pair.authority.issue(&client(), common::DAY).unwrap();
         let shown = Some((&issued.certificate_pem[..], &issued.key_pem[..]));
-        let raw = raw_client(shown, b"quorate/1");
+        let raw = raw_client(shown, &alpn());
         let address = pair.node.local_addr();
         let mut stalled = Vec::new();
         for _ in 0..3 {
@@ -292,7 +291,7 @@ fn a_dialled_node_connects_while_strangers_occupy_all_places() {
         let ((one, mut at_one), (two, _at_two)) = (node(1), node(2));
         let issued = authority.issue(&client(), common::DAY).unwrap();
         let shown = Some((&issued.certificate_pem[..], &issued.key_pem[..]));
-        let raw = raw_client(shown, b"quorate/1");
+        let raw = raw_client(shown, &alpn());
 
         let dialled = one.dial(two.local_addr(), Expected::Node(2)).await;
         let _dialled = dialled.unwrap();

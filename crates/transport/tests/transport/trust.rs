@@ -9,7 +9,7 @@ use quorate_transport::{
 use rustls_pki_types::CertificateDer;
 
 use crate::common::{
-    ALPN, CLUSTER, DAY, Pair, any, calm, client, credentials, forge, hours, node_name, pair,
+    CLUSTER, DAY, Pair, alpn, any, calm, client, credentials, forge, hours, node_name, pair,
     raw_client, raw_server, refused, run, serve,
 };
 
@@ -34,7 +34,7 @@ fn another_ca_is_refused_by_both_sides() {
         let words = refused(
             &pair,
             Some((&issued.certificate_pem, &issued.key_pem)),
-            ALPN,
+            &alpn(),
         )
         .await;
         assert!(words.contains("invalid peer certificate"), "{words}");
@@ -74,20 +74,21 @@ fn a_dialler_learns_that_its_own_certificate_was_refused() {
 fn a_client_without_a_certificate_is_refused() {
     run(async {
         let pair = pair(calm());
-        let words = refused(&pair, None, ALPN).await;
+        let words = refused(&pair, None, &alpn()).await;
         assert!(words.contains("no certificates"), "{words}");
     });
 }
 
+/// The previews have the name `quorate/1`.
 #[test]
-fn another_protocol_version_is_refused_by_both_sides() {
+fn another_format_is_refused_by_both_sides() {
     run(async {
         let pair = pair(calm());
         let issued = pair.authority.issue(&client(), DAY).unwrap();
         let words = refused(
             &pair,
             Some((&issued.certificate_pem, &issued.key_pem)),
-            b"quorate/2",
+            b"quorate/1",
         )
         .await;
         assert!(words.contains("protocol"), "{words}");
@@ -96,7 +97,7 @@ fn another_protocol_version_is_refused_by_both_sides() {
         let address = serve(raw_server(
             &node.certificate_pem,
             &node.key_pem,
-            b"quorate/2",
+            b"quorate/1",
         ));
         let error = pair
             .dialler
@@ -107,7 +108,7 @@ fn another_protocol_version_is_refused_by_both_sides() {
             error,
             DialError::Version {
                 address,
-                ours: "quorate/1".into()
+                ours: String::from_utf8(alpn()).unwrap()
             }
         );
     });
@@ -148,7 +149,11 @@ fn a_client_certificate_is_refused_for_a_node() {
 
         // A server that ignores this and shows a client's certificate is not accepted as a node.
         let issued = pair.authority.issue(&client(), DAY).unwrap();
-        let address = serve(raw_server(&issued.certificate_pem, &issued.key_pem, ALPN));
+        let address = serve(raw_server(
+            &issued.certificate_pem,
+            &issued.key_pem,
+            &alpn(),
+        ));
         let error = pair
             .dialler
             .dial(address, Expected::AnyNode)
@@ -162,7 +167,11 @@ fn a_client_certificate_is_refused_for_a_node() {
         // The same holds if its certificate lacks the restriction to dialling.
         let name = format!("c-test.{CLUSTER:032x}.quorate");
         let forged = forge(&pair.authority, &[name], hours(-1), hours(1));
-        let address = serve(raw_server(&forged.certificate_pem, &forged.key_pem, ALPN));
+        let address = serve(raw_server(
+            &forged.certificate_pem,
+            &forged.key_pem,
+            &alpn(),
+        ));
         let error = pair
             .dialler
             .dial(address, Expected::AnyNode)
@@ -204,7 +213,7 @@ fn another_cluster_under_the_same_ca_is_refused_by_both_sides() {
         let words = refused(
             &pair,
             Some((&forged.certificate_pem, &forged.key_pem)),
-            ALPN,
+            &alpn(),
         )
         .await;
         assert!(words.contains("and this is cluster"), "{words}");
@@ -224,12 +233,16 @@ fn certificates_with_no_name_or_several_are_refused() {
             let said = refused(
                 &pair,
                 Some((&forged.certificate_pem, &forged.key_pem)),
-                ALPN,
+                &alpn(),
             )
             .await;
             assert!(said.contains(words), "{said}");
 
-            let address = serve(raw_server(&forged.certificate_pem, &forged.key_pem, ALPN));
+            let address = serve(raw_server(
+                &forged.certificate_pem,
+                &forged.key_pem,
+                &alpn(),
+            ));
             let error = pair
                 .dialler
                 .dial(address, Expected::Node(1))
@@ -257,12 +270,16 @@ fn expired_certificates_are_refused_in_the_handshake() {
         let said = refused(
             &pair,
             Some((&forged.certificate_pem, &forged.key_pem)),
-            ALPN,
+            &alpn(),
         )
         .await;
         assert!(said.contains("expired"), "{said}");
 
-        let address = serve(raw_server(&forged.certificate_pem, &forged.key_pem, ALPN));
+        let address = serve(raw_server(
+            &forged.certificate_pem,
+            &forged.key_pem,
+            &alpn(),
+        ));
         let error = pair
             .dialler
             .dial(address, Expected::Node(2))
@@ -287,13 +304,17 @@ fn a_certificate_that_is_not_valid_yet_is_refused_in_the_handshake() {
             hours(48),
         );
         let own = Some((forged.certificate_pem.as_str(), forged.key_pem.as_str()));
-        let said = refused(&pair, own, ALPN).await;
+        let said = refused(&pair, own, &alpn()).await;
         assert!(
             said.contains("not valid yet") || said.contains("not valid before"),
             "{said}"
         );
 
-        let address = serve(raw_server(&forged.certificate_pem, &forged.key_pem, ALPN));
+        let address = serve(raw_server(
+            &forged.certificate_pem,
+            &forged.key_pem,
+            &alpn(),
+        ));
         let error = pair
             .dialler
             .dial(address, Expected::Node(2))
@@ -385,7 +406,7 @@ fn renewed(authority: &Authority, identity: Identity, validity: Duration) -> Cre
 async fn shown_by(pair: &Pair) -> Vec<u8> {
     let issued = pair.authority.issue(&client(), DAY).unwrap();
     let own = (&*issued.certificate_pem, &*issued.key_pem);
-    let raw = raw_client(Some(own), ALPN);
+    let raw = raw_client(Some(own), &alpn());
     let address = pair.node.local_addr();
     let connection = raw.connect(address, "any.quorate").unwrap().await.unwrap();
     let chain = connection.peer_identity().unwrap();

@@ -141,7 +141,7 @@ impl Buckets {
                  name, or drop the bucket with its data first"
             )));
         } else {
-            superseded::create(&now, next, placement.set(), layouts)?
+            superseded::create(&now, next, placement.set())?
         };
         Ok(Proposal {
             entry,

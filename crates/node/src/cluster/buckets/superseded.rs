@@ -11,7 +11,6 @@ use quorate_ring::ReplicaSetId;
 
 use super::{Buckets, KnownBucket, NAMED_MAX};
 use crate::cluster::layouts::Layouts;
-use crate::levels::SUPERSEDED_GENERATIONS;
 
 /// A creation chooses one of this number of generations. With fewer, two different creations would
 /// share one more often. With more, a name could be created less than half a million times.
@@ -25,17 +24,12 @@ pub(super) fn create(
     now: &BucketEntry,
     properties: Properties,
     set: ReplicaSetId,
-    layouts: &Layouts,
 ) -> Result<BucketEntry, Refusal> {
-    let keeps = layouts.usable_level() >= SUPERSEDED_GENERATIONS;
     let separator = properties.group_by.as_deref().unwrap_or_default();
     let hash = blake3::hash(format!("{} {} {separator}", set.0, properties.kind).as_bytes());
     let [high, low, ..] = *hash.as_bytes();
-    let step = match keeps {
-        // A concurrent drop takes the step 1.
-        true => 2 + u32::from(u16::from_be_bytes([high, low])) % CHOICES,
-        false => 1,
-    };
+    // A concurrent drop takes the step 1.
+    let step = 2 + u32::from(u16::from_be_bytes([high, low])) % CHOICES;
     let Some(generation) = now.generation.checked_add(step) else {
         return Err(Refusal::Impossible(format!(
             "bucket '{}' was dropped too often to create it again: use another name",
@@ -47,7 +41,7 @@ pub(super) fn create(
         version: 0,
         properties: Some(properties),
         name: now.name.clone(),
-        superseded: keeps.then(|| Superseded {
+        superseded: Some(Superseded {
             dropped_before: now.dropped_before(),
             used: Vec::new(),
         }),
@@ -57,11 +51,10 @@ pub(super) fn create(
 impl Buckets {
     /// Whether a proposal creates the bucket exactly as this node has it. Many instances of a
     /// program do that at the same time, and all of them succeed.
-    pub(crate) fn repeats_creation(&self, proposed: &BucketEntry, layouts: &Layouts) -> bool {
-        // An entry that clears a bucket has properties too, but no client sends one at level 1.
-        let creates = proposed.version == 0
-            && proposed.properties.is_some()
-            && (proposed.superseded.is_some() || layouts.newest().level() < SUPERSEDED_GENERATIONS);
+    pub(crate) fn repeats_creation(&self, proposed: &BucketEntry) -> bool {
+        // An entry that clears a bucket has properties too, but supersedes no generation.
+        let creates =
+            proposed.version == 0 && proposed.properties.is_some() && proposed.superseded.is_some();
         let now = self.entry(&proposed.name);
         creates && now.generation == proposed.generation && now.properties == proposed.properties
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_causal::ContextKey;
-use quorate_node::{BucketDefaults, Config, LEVELS, Levels, Limits, Node, Time, newest_level};
+use quorate_node::{BucketDefaults, Config, LEVELS, Limits, Node, Time, newest_level};
 use quorate_protocol::{BucketEntry, BucketKind};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use quorate_storage::memory::MemoryDisk;
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     pub(crate) fn with(regions: &[&str], defaults: BucketDefaults, limits: Limits) -> Self {
-        Cluster::build(regions, regions.len(), 8, LEVELS, defaults, limits, false)
+        Cluster::build(regions, regions.len(), 8, defaults, limits, false)
     }
 
     // ---- With maintenance ----
@@ -172,31 +172,14 @@ impl Cluster {
     /// One node for each region in the list, with maintenance. Only the first `members` nodes are
     /// in the layout.
     pub(crate) fn with_spares(regions: &[&str], members: usize, limits: Limits) -> Self {
-        Cluster::with_levels(LEVELS, regions, members, limits)
+        let defaults = BucketDefaults::default();
+        Cluster::build((regions, members), 8, defaults, limits, true)
     }
 
     /// Like [`Cluster::in_regions`], with maintenance and this number of partitions.
     pub(crate) fn with_partitions(regions: &[&str], partitions: u16, limits: Limits) -> Self {
-        Cluster::build(
-            regions,
-            regions.len(),
-            partitions,
-            LEVELS,
-            BucketDefaults::default(),
-            limits,
-            true,
-        )
-    }
-
-    /// Like [`Cluster::with_spares`], for a version that knows these levels.
-    pub(crate) fn with_levels(
-        levels: Levels,
-        regions: &[&str],
-        members: usize,
-        limits: Limits,
-    ) -> Self {
         let defaults = BucketDefaults::default();
-        Cluster::build(regions, members, 8, levels, defaults, limits, true)
+        Cluster::build(regions, regions.len(), partitions, defaults, limits, true)
     }
 
     // ---- Changes to a new cluster ----
@@ -226,14 +209,13 @@ impl Cluster {
         regions: &[&str],
         members: usize,
         partitions: u16,
-        levels: Levels,
         defaults: BucketDefaults,
         limits: Limits,
         maintenance: bool,
     ) -> Self {
         let spec = LayoutSpec {
             partitions,
-            level: newest_level(levels),
+            level: newest_level(LEVELS),
             replicas: 3,
             ..LayoutSpec::new((0..members).map(|i| node_spec(i, regions[i])).collect())
         };
@@ -259,7 +241,7 @@ impl Cluster {
             committed_bytes_max: 0,
             cold_reads_max: 0,
             hanging: BTreeSet::new(),
-            levels: vec![levels; regions.len()],
+            levels: vec![LEVELS; regions.len()],
             disconnected: BTreeSet::new(),
             names: Names::new(),
         };

@@ -1,8 +1,9 @@
 //! Opens the data directory of a node, and detects data loss.
 
 use quorate_node::newest_level;
+use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
-use quorate_storage::rocks::{self, OpenError, Rocks, RocksOptions};
+use quorate_storage::rocks::{self, OpenError, Readable, Rocks, RocksOptions};
 use quorate_storage::{CommitEvent, Storage, StorageError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -29,6 +30,13 @@ pub(crate) fn open_storage(
     Ok((storage, marker, first))
 }
 
+fn readable() -> Readable {
+    Readable {
+        format: FORMAT,
+        newest_level: newest_level(levels()),
+    }
+}
+
 fn open_writable_or_read_only(
     checked: &Checked,
     events: &Events,
@@ -47,7 +55,6 @@ fn open_writable_or_read_only(
         open_files_max: sizes.open_files,
         compactions_max: sizes.compactions,
         databases_in_process: config.nodes_in_process,
-        newest_level: newest_level(levels()),
     };
     let error = match open_writable(checked, options.clone(), events, queue) {
         Err(error) if rocks::is_transient(&error.to_string()) => error,
@@ -60,7 +67,8 @@ fn open_writable_or_read_only(
     let reason = error.to_string();
     // A directory that was never used cannot be opened read-only either. Report the first error
     // then.
-    let Ok(mut storage) = Rocks::open_read_only(&config.data_dir, options, reason) else {
+    let Ok(mut storage) = Rocks::open_read_only(&config.data_dir, readable(), options, reason)
+    else {
         return Err(error);
     };
     let Ok(IdentityRecord { first, .. }) = identity::check(&mut storage, checked) else {
@@ -83,7 +91,7 @@ fn open_writable(
     let on_event = Box::new(move |event| {
         committed.push(Event::Commit(event));
     });
-    let mut storage = Rocks::open(&config.data_dir, options, on_event)?;
+    let mut storage = Rocks::open(&config.data_dir, readable(), options, on_event)?;
     permissions::warn_if_shared(&checked.own.name, &config.data_dir);
     let IdentityRecord { first, created } =
         identity::check(&mut storage, checked).map_err(|error| match error {

@@ -37,7 +37,6 @@ struct LastOpen {
     closed: bool,
     /// Increases at every start. If other nodes have two descriptions of this node, they use the
     /// one with the greater generation.
-    #[serde(default)]
     generation: u64,
 }
 

@@ -5,7 +5,7 @@
 //! peer, while a request awaits its answer, and from a probe until the next packet of the peer. It
 //! is closed if the peer stays silent meanwhile.
 //!
-//! Clients and nodes of version 0.1 use the keep-alives and the idle timeout of QUIC instead.
+//! Clients use the keep-alives and the idle timeout of QUIC instead.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -72,22 +72,19 @@ impl Liveness {
 
     /// Demands a packet from the peer. `since` is the start of its timeout, unless one runs
     /// already.
-    fn track(&mut self, id: ConnectionId, sender: &Sender, since: Instant) -> Option<&mut Tracker> {
-        // Version 0.1 would take a ping for invalid gossip.
-        (sender.level() > 1).then(|| {
-            let tracker = self.trackers.entry(id).or_insert_with(|| Tracker {
-                packets: 0,
-                heard_at: since,
-                is_probed: false,
-                is_overdue: false,
-                awaited: HashMap::new(),
-            });
-            if !tracker.is_probed {
-                tracker.hear(sender.received_packets(), since);
-                tracker.is_probed = true;
-            }
-            tracker
-        })
+    fn track(&mut self, id: ConnectionId, sender: &Sender, since: Instant) -> &mut Tracker {
+        let tracker = self.trackers.entry(id).or_insert_with(|| Tracker {
+            packets: 0,
+            heard_at: since,
+            is_probed: false,
+            is_overdue: false,
+            awaited: HashMap::new(),
+        });
+        if !tracker.is_probed {
+            tracker.hear(sender.received_packets(), since);
+            tracker.is_probed = true;
+        }
+        tracker
     }
 
     pub(super) fn on_answer(&mut self, id: ConnectionId, request: RequestId) {
@@ -125,10 +122,11 @@ impl Driver {
             if !self.node.monitored().contains(node)
                 && let Some(id) = self.connections.dialled(*node)
                 && let Some(link) = self.connections.get(id)
-                && let Some(tracker) = self.liveness.track(id, &link.sender, Instant::now())
-                && is_awaited
             {
-                tracker.awaited.insert(*request, Instant::now() + timeout);
+                let tracker = self.liveness.track(id, &link.sender, Instant::now());
+                if is_awaited {
+                    tracker.awaited.insert(*request, Instant::now() + timeout);
+                }
             }
         }
     }
@@ -146,9 +144,8 @@ impl Driver {
     pub(super) fn probe(&mut self, node: NodeId, since: Instant) {
         for (id, link) in self.connections.with(node) {
             let since = since.max(link.opened_at);
-            if self.liveness.track(id, &link.sender, since).is_some() {
-                link.sender.ping();
-            }
+            self.liveness.track(id, &link.sender, since);
+            link.sender.ping();
         }
     }
 

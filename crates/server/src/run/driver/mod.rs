@@ -85,7 +85,7 @@ const NEW_WORK_TIME_MAX: Duration = Duration::from_millis(2);
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How long a node that stops waits until its QUIC clients have closed their connections. They do
-/// so after one round trip. Clients of version 0.1 never do.
+/// so after one round trip. A client that hangs must not delay the stop.
 const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// An iteration gives background work half the time that its events took, but at least this.

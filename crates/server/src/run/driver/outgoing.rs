@@ -110,7 +110,8 @@ impl Driver {
             return;
         };
         let link = self.connections.get(id);
-        if link.is_some_and(|link| !self.node.may_send(&message, link.sender.level())) {
+        let may_send = |level| self.node.may_send(&message, level);
+        if link.is_some_and(|link| !link.sender.level().is_some_and(may_send)) {
             return;
         }
         self.await_answer(node, &message);

@@ -117,7 +117,7 @@ pub(super) fn draw(
     if profile.overload {
         return vec![boxed(Registers::new(mix)), boxed(flood::Flood::default())];
     }
-    // The kind `redis` is new in an update.
+    // The new version of an update refuses the kind `redis` until the level has risen.
     let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| !profile.updates);
     let transfers = Transfers::draw(seed, is_calm).filter(|_| !profile.updates);
     let all = [
@@ -130,10 +130,7 @@ pub(super) fn draw(
         Collections::draw(seed, is_calm)
             .filter(|_| !profile.updates)
             .map(boxed),
-        // Nodes keep superseded generations from level 2 on.
-        Creations::draw(seed, profile.copies)
-            .filter(|_| !profile.updates)
-            .map(boxed),
+        Creations::draw(seed, profile.copies).map(boxed),
         Sequences::draw(seed, profile.mutant)
             .filter(|_| !profile.updates)
             .map(boxed),

@@ -171,7 +171,10 @@ pub fn raw_client(shown: Option<(&str, &str)>, alpn: &[u8]) -> quinn::Endpoint {
     endpoint
 }
 
-pub const ALPN: &[u8] = b"quorate/1";
+/// The name of the protocol that a client offers.
+pub fn alpn() -> Vec<u8> {
+    format!("quorate/{}", quorate_protocol::FORMAT).into_bytes()
+}
 
 /// Dials with a raw client, and returns the reason with which the node refused.
 pub async fn refused(pair: &Pair, shown: Option<(&str, &str)>, alpn: &[u8]) -> String {
@@ -227,10 +230,7 @@ pub async fn raw_peer(
     Connection,
 ) {
     let issued = pair.authority.issue(&client(), DAY).unwrap();
-    let raw = raw_client(
-        Some((&issued.certificate_pem, &issued.key_pem)),
-        b"quorate/1",
-    );
+    let raw = raw_client(Some((&issued.certificate_pem, &issued.key_pem)), &alpn());
     let address = pair.node.local_addr();
     let dial = async {
         let connection = raw.connect(address, "any.quorate").unwrap().await.unwrap();
