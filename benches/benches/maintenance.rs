@@ -118,7 +118,7 @@ fn of_one_partition(partitions: u16) -> impl Iterator<Item = String> {
         http: "127.0.0.1:1".to_owned(),
         machine: None,
     };
-    let layout = Layout::first(ClusterId(1), LayoutSpec::new(vec![node])).expect("a layout");
+    let layout = Layout::first(ClusterId(1), LayoutSpec::new(1, vec![node])).expect("a layout");
     assert_eq!(layout.partitions(), partitions);
     (0u64..)
         .map(|number| format!("{number:x}"))

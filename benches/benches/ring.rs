@@ -25,7 +25,7 @@ fn layouts(criterion: &mut Criterion) {
         let first = || {
             let spec = LayoutSpec {
                 partitions,
-                ..LayoutSpec::new(nodes.clone())
+                ..LayoutSpec::new(1, nodes.clone())
             };
             Layout::first(ClusterId(1), spec).expect("the cluster is valid")
         };

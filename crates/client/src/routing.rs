@@ -331,7 +331,7 @@ mod tests {
         };
         Layout::first(
             ClusterId(7),
-            LayoutSpec::new((1..=nodes).map(node).collect()),
+            LayoutSpec::new(1, (1..=nodes).map(node).collect()),
         )
         .unwrap()
     }
@@ -383,7 +383,7 @@ mod tests {
         for node in &mut nodes[5..] {
             node.region = "us".into();
         }
-        let layout = Layout::first(ClusterId(7), LayoutSpec::new(nodes)).unwrap();
+        let layout = Layout::first(ClusterId(7), LayoutSpec::new(1, nodes)).unwrap();
         let routes = Routes::new(layout);
         let status = |node: NodeId| match node.0 {
             ..=5 => LinkStatus::Unresponsive,
@@ -405,7 +405,7 @@ mod tests {
             node.zone = format!("machine-{}", at / 16);
             node.machine = Some(node.zone.clone());
         }
-        Layout::first(ClusterId(7), LayoutSpec::new(nodes)).unwrap()
+        Layout::first(ClusterId(7), LayoutSpec::new(1, nodes)).unwrap()
     }
 
     #[test]

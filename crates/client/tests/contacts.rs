@@ -24,7 +24,11 @@ impl InProcess for Only {
             http: format!("10.0.0.{id}:8080"),
             machine: None,
         };
-        Layout::first(ClusterId(7), LayoutSpec::new((1..=40).map(node).collect())).unwrap()
+        Layout::first(
+            ClusterId(7),
+            LayoutSpec::new(1, (1..=40).map(node).collect()),
+        )
+        .unwrap()
     }
 
     fn is_running(&self, node: NodeId) -> bool {

@@ -46,7 +46,11 @@ impl InProcess for Nodes {
             http: format!("10.0.0.{id}:8080"),
             machine: None,
         };
-        Layout::first(ClusterId(7), LayoutSpec::new((1..=6).map(node).collect())).unwrap()
+        Layout::first(
+            ClusterId(7),
+            LayoutSpec::new(1, (1..=6).map(node).collect()),
+        )
+        .unwrap()
     }
 
     fn is_running(&self, node: NodeId) -> bool {

@@ -75,7 +75,7 @@ impl InProcess for Node {
             http: "10.0.0.1:8080".into(),
             machine: None,
         };
-        Layout::first(ClusterId(7), LayoutSpec::new(vec![node])).unwrap()
+        Layout::first(ClusterId(7), LayoutSpec::new(1, vec![node])).unwrap()
     }
 
     fn is_running(&self, _: NodeId) -> bool {

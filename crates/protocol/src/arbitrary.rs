@@ -88,7 +88,7 @@ pub(crate) fn layout() -> impl Strategy<Value = Layout> {
         let spec = LayoutSpec {
             partitions: 2,
             replicas: 1,
-            ..LayoutSpec::new(first)
+            ..LayoutSpec::new(1, first)
         };
         let first = Layout::first(ClusterId(7), spec).unwrap();
         second.map_or(first.clone(), |nodes| first.next(nodes).unwrap())

@@ -206,7 +206,11 @@ mod tests {
             http: format!("10.0.0.{id}:8080"),
             machine: None,
         };
-        Layout::first(ClusterId(7), LayoutSpec::new((1..=6).map(node).collect())).unwrap()
+        Layout::first(
+            ClusterId(7),
+            LayoutSpec::new(1, (1..=6).map(node).collect()),
+        )
+        .unwrap()
     }
 
     /// The overview from node 2, in `eu`. The `silent` nodes do not answer it. For each pair in

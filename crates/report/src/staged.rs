@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn the_duration_follows_from_the_rates_that_the_nodes_report() {
-        let spec = LayoutSpec::new(vec![node(1, "eu")]);
+        let spec = LayoutSpec::new(1, vec![node(1, "eu")]);
         let current = Layout::first(ClusterId(1), spec).expect("a sound layout");
         let status = ClusterStatus {
             node: "node-1".to_owned(),

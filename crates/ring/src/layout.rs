@@ -138,7 +138,7 @@ impl Layout {
         Layout {
             digest: [0; 32],
             version,
-            level: 1,
+            level: 0,
             cluster,
             partitions,
             replicas,

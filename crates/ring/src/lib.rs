@@ -25,7 +25,8 @@
 //!     http: format!("10.0.0.{id}:8080"),
 //!     machine: None,
 //! };
-//! let layout = Layout::first(ClusterId(7), LayoutSpec::new((1..=4).map(node).collect()))?;
+//! let level = 1;
+//! let layout = Layout::first(ClusterId(7), LayoutSpec::new(level, (1..=4).map(node).collect()))?;
 //!
 //! let set = ReplicaSet::new(3, None)?;
 //! let preference = layout.preference(layout.partition_of("users", b"ada"), &set);

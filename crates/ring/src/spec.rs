@@ -103,12 +103,13 @@ impl LayoutSpec {
         wanted.clamp(DEFAULT_PARTITIONS.into(), MAX_PARTITIONS.into()) as u16
     }
 
-    /// A cluster of these nodes at level 1, with [`DEFAULT_PARTITIONS`] and [`DEFAULT_REPLICAS`].
-    pub fn new(nodes: Vec<NodeSpec>) -> LayoutSpec {
+    /// A cluster of these nodes at this level, with [`DEFAULT_PARTITIONS`] and
+    /// [`DEFAULT_REPLICAS`].
+    pub fn new(level: u32, nodes: Vec<NodeSpec>) -> LayoutSpec {
         LayoutSpec {
             partitions: DEFAULT_PARTITIONS,
             replicas: DEFAULT_REPLICAS,
-            level: 1,
+            level,
             nodes,
         }
     }

@@ -29,6 +29,7 @@ use std::thread::JoinHandle;
 
 use quorate_client::Client;
 use quorate_client::internal::InProcess;
+use quorate_node::{LEVELS, newest_level};
 use quorate_protocol::{Answer, Header, Request};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
@@ -80,7 +81,7 @@ impl Cluster {
         };
         let spec = LayoutSpec {
             partitions: PARTITIONS,
-            ..LayoutSpec::new((1..).zip(regions).map(node).collect())
+            ..LayoutSpec::new(newest_level(LEVELS), (1..).zip(regions).map(node).collect())
         };
         let layout = Layout::first(ClusterId(1), spec).unwrap_or_else(|error| panic!("{error}"));
         let running = layout.nodes().iter().map(|node| node.id).collect();

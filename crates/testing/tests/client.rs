@@ -15,6 +15,14 @@ fn union(siblings: Vec<BTreeSet<u32>>) -> BTreeSet<u32> {
 }
 
 #[tokio::test]
+async fn a_bucket_of_kind_redis_can_be_created() -> Result {
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    client.bucket("redis-0").kind(Kind::Redis).ensure().await?;
+    Ok(())
+}
+
+#[tokio::test]
 async fn siblings_are_an_error_unless_the_program_resolves_them() -> Result {
     let cluster = Cluster::start(3);
     let numbers = cluster.client().bucket("numbers");

@@ -430,7 +430,10 @@ mod tests {
             non_members: (97..=112).map(spec).map(waiting).collect(),
             ..ClusterStatus::default()
         };
-        let layout = Layout::first(ClusterId(7), LayoutSpec::new((1..=96).map(spec).collect()));
+        let layout = Layout::first(
+            ClusterId(7),
+            LayoutSpec::new(1, (1..=96).map(spec).collect()),
+        );
         Overview::new(&status, &layout.unwrap(), 0)
     }
 

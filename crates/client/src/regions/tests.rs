@@ -28,7 +28,7 @@ fn layout(regions: &[&str]) -> Layout {
         machine: None,
     };
     let nodes = (1..=18).map(node).filter(|n| regions.contains(&&*n.region));
-    Layout::first(ClusterId(7), LayoutSpec::new(nodes.collect())).unwrap()
+    Layout::first(ClusterId(7), LayoutSpec::new(1, nodes.collect())).unwrap()
 }
 
 fn get() -> Request {

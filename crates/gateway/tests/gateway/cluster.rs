@@ -81,7 +81,7 @@ async fn a_repair_covers_one_partition_or_all() {
     assert_eq!(request, Request::Repair(Repair { partition: 7 }));
     assert_eq!(header.timeout_ms, 300_000);
 
-    let mut spec = LayoutSpec::new((1..=3).map(node).collect());
+    let mut spec = LayoutSpec::new(1, (1..=3).map(node).collect());
     spec.partitions = 8;
     let layout = Layout::first(ClusterId(7), spec).expect("a layout");
     http.store
@@ -139,7 +139,11 @@ fn node(id: u64) -> NodeSpec {
 /// answer.
 #[tokio::test]
 async fn the_progress_of_a_layout_change_is_returned() {
-    let first = Layout::first(ClusterId(1), LayoutSpec::new((1..=3).map(node).collect())).unwrap();
+    let first = Layout::first(
+        ClusterId(1),
+        LayoutSpec::new(1, (1..=3).map(node).collect()),
+    )
+    .unwrap();
     let layout = first.next([1, 2, 4].map(node).to_vec()).unwrap();
     let told = |id: u64, done| NodeStatus {
         id,

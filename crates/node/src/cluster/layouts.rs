@@ -396,7 +396,7 @@ mod tests {
     fn first() -> Layout {
         let spec = LayoutSpec {
             partitions: 8,
-            ..LayoutSpec::new(specs(0..3))
+            ..LayoutSpec::new(1, specs(0..3))
         };
         Layout::first(ClusterId(1), spec).expect("a sound layout")
     }

@@ -169,7 +169,7 @@ mod tests {
         });
         let spec = LayoutSpec {
             partitions: 8,
-            ..LayoutSpec::new(nodes.collect())
+            ..LayoutSpec::new(1, nodes.collect())
         };
         Layouts::only(Layout::first(ClusterId(1), spec).expect("a valid layout"))
     }

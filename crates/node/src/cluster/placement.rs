@@ -388,7 +388,7 @@ mod tests {
         let spec = LayoutSpec {
             partitions: 4,
             replicas: 5,
-            ..LayoutSpec::new(specs(0..5))
+            ..LayoutSpec::new(1, specs(0..5))
         };
         let first = Layout::first(ClusterId(1), spec).expect("a sound layout");
         let chosen = ProposedLayout {
@@ -445,7 +445,8 @@ mod tests {
             let host = format!("host-{}", at / 2);
             (node.machine, node.zone) = (Some(host.clone()), host);
         }
-        let layout = Layout::first(ClusterId(1), LayoutSpec::new(nodes)).expect("a sound layout");
+        let layout =
+            Layout::first(ClusterId(1), LayoutSpec::new(1, nodes)).expect("a sound layout");
         let set = ReplicaSet::new(3, None).expect("a sound set");
         let placement = Placement::new(&Layouts::only(layout), &set, NodeId(0));
         for partition in (0..256).map(Partition) {
@@ -467,7 +468,7 @@ mod tests {
         let spec = LayoutSpec {
             partitions: 4,
             replicas: 3,
-            ..LayoutSpec::new(nodes)
+            ..LayoutSpec::new(1, nodes)
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a sound layout");
         let set = ReplicaSet::new(3, None).expect("a sound set");

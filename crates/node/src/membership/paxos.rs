@@ -721,7 +721,7 @@ mod tests {
     /// chosen. If the remaining node adopted it, it would wait for the dead nodes for ever.
     #[test]
     fn survivors_adopt_no_layout_that_needs_dead_nodes() {
-        let current = Layout::first(ClusterId(1), LayoutSpec::new(specs([0, 1, 2])));
+        let current = Layout::first(ClusterId(1), LayoutSpec::new(1, specs([0, 1, 2])));
         let current = current.expect("a sound layout");
         let proposed = |ids: &[u64], dead: &[u64]| ProposedLayout {
             layout: current

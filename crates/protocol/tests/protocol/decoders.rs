@@ -191,7 +191,7 @@ fn layout() -> Layout {
     };
     let spec = LayoutSpec {
         partitions: 2,
-        ..LayoutSpec::new((1..4).map(node).collect())
+        ..LayoutSpec::new(1, (1..4).map(node).collect())
     };
     Layout::first(ClusterId(1), spec).expect("a valid layout")
 }

@@ -22,7 +22,7 @@ fn layout(nodes: u64) -> Layout {
     };
     Layout::first(
         ClusterId(7),
-        LayoutSpec::new((1..=nodes).map(node).collect()),
+        LayoutSpec::new(1, (1..=nodes).map(node).collect()),
     )
     .unwrap()
 }

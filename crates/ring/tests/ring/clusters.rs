@@ -30,7 +30,7 @@ pub(crate) fn first(partitions: u16, replicas: u8, nodes: Vec<NodeSpec>) -> Layo
     let spec = LayoutSpec {
         partitions,
         replicas,
-        ..LayoutSpec::new(nodes)
+        ..LayoutSpec::new(1, nodes)
     };
     Layout::first(CLUSTER, spec).expect("a valid cluster")
 }

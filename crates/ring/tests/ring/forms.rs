@@ -5,7 +5,7 @@ use quorate_ring::{Layout, LayoutError, LayoutSpec, MAX_NODES, NodeId, NodeSpec,
 use serde_json::{Value, json};
 
 fn refused(change: impl FnOnce(&mut LayoutSpec)) -> LayoutError {
-    let mut spec = LayoutSpec::new(nodes(&[(1, 0), (1, 0), (1, 1)]));
+    let mut spec = LayoutSpec::new(1, nodes(&[(1, 0), (1, 0), (1, 1)]));
     change(&mut spec);
     Layout::first(CLUSTER, spec).expect_err("an invalid description")
 }

@@ -111,7 +111,7 @@ fn fallbacks_walk_the_ring_clockwise() {
 fn a_node_too_light_for_a_replica_is_the_last_fallback() {
     let mut nodes: Vec<NodeSpec> = (1..=4).map(|id| node(id, 1000, "eu", "eu-a")).collect();
     nodes[0].weight = 1;
-    let layout = Layout::first(CLUSTER, LayoutSpec::new(nodes)).unwrap();
+    let layout = Layout::first(CLUSTER, LayoutSpec::new(1, nodes)).unwrap();
     assert_eq!(layout.load()[&NodeId(1)].replicas, 0);
     let set = ReplicaSet::new(2, None).unwrap();
     let all = ReplicaSet::new(4, None).unwrap();

@@ -105,9 +105,8 @@ fn create(
         layout: Layout::first(
             cluster,
             LayoutSpec {
-                level: newest_level(levels()),
                 partitions: partitions.unwrap_or_else(|| LayoutSpec::partitions_for(&nodes)),
-                ..LayoutSpec::new(nodes)
+                ..LayoutSpec::new(newest_level(levels()), nodes)
             },
         )?,
         secret: new_secret(&mut rng),

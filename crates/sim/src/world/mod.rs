@@ -328,8 +328,7 @@ impl World {
         let spec = LayoutSpec {
             partitions: profile.partitions,
             replicas: profile.copies,
-            level: newest_level(LEVELS),
-            ..LayoutSpec::new((0..nodes).map(spec).collect())
+            ..LayoutSpec::new(newest_level(LEVELS), (0..nodes).map(spec).collect())
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let mut faults = Faults::draw(profile, &mut rng);

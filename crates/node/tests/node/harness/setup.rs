@@ -173,7 +173,7 @@ impl Cluster {
     /// in the layout.
     pub(crate) fn with_spares(regions: &[&str], members: usize, limits: Limits) -> Self {
         let defaults = BucketDefaults::default();
-        Cluster::build((regions, members), 8, defaults, limits, true)
+        Cluster::build(regions, members, 8, defaults, limits, true)
     }
 
     /// Like [`Cluster::in_regions`], with maintenance and this number of partitions.
@@ -215,9 +215,11 @@ impl Cluster {
     ) -> Self {
         let spec = LayoutSpec {
             partitions,
-            level: newest_level(LEVELS),
             replicas: 3,
-            ..LayoutSpec::new((0..members).map(|i| node_spec(i, regions[i])).collect())
+            ..LayoutSpec::new(
+                newest_level(LEVELS),
+                (0..members).map(|i| node_spec(i, regions[i])).collect(),
+            )
         };
         let mut cluster = Cluster {
             layout: Layout::first(ClusterId(1), spec).expect("a sound layout"),

@@ -25,7 +25,7 @@ pub(crate) fn layout(nodes: u64) -> Layout {
     let spec = LayoutSpec {
         partitions: 2,
         replicas: 1,
-        ..LayoutSpec::new((1..=nodes).map(spec).collect())
+        ..LayoutSpec::new(1, (1..=nodes).map(spec).collect())
     };
     Layout::first(ClusterId(7), spec).expect("a valid layout")
 }
