@@ -39,7 +39,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # Two steps need the commit of the last release.
+          # Two steps need the tag of the last release.
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:

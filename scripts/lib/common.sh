@@ -4,9 +4,6 @@
 
 # The oldest Rust that builds the workspace. Keep it equal to `rust-version` in Cargo.toml.
 readonly rust_minor_min=89
-# The commit of version 0.1.0, which has no tag.
-# shellcheck disable=SC2034
-readonly first_release=8159d551
 
 # Relative paths in the caller's arguments are relative to this folder.
 readonly caller_dir=$PWD
@@ -181,6 +178,9 @@ client_crates() {
     cargo tree --package quorate-client --edges normal --prefix none --locked |
         sed -n 's, v.* (/.*,,p' | sort -u
 }
+
+# Prints the tag of the last release, or nothing if there is none.
+last_release() { git tag --list 'v[0-9]*' --sort=-version:refname | sed -n 1p; }
 
 # Packages the clients for Rust and Python into a directory.
 package_clients() {

@@ -25,8 +25,10 @@ find_obstacles() {
     # Debian 12 has no packages of these programs.
     has micromamba ||
         skip "needs micromamba for its installation" lint/actionlint redis/valkey kubernetes
-    git cat-file -e "$first_release" 2>/dev/null ||
+    if [ -z "$(last_release)" ] && compgen -G 'tests/releases/[0-9]*' >/dev/null &&
+        [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
         skip "needs the whole history of git" update compatibility
+    fi
     if will_run valkey-suite && ! scripts/checks/valkey-suite --fetch; then
         skip "needs Valkey's source: set VALKEY_SOURCE" valkey-suite
     fi

@@ -112,7 +112,7 @@ step_valkey_suite() { TMPDIR=/dev/shm with_binary scripts/checks/valkey-suite; }
 # Releases
 
 step_compatibility() { scripts/checks/compatibility; }
-step_update() { QUORATE_BINARY=$binary scripts/checks/update; }
+step_update() { scripts/checks/update; }
 step_package_scripts() { as_root scripts/checks/package --scripts; }
 step_package() { scripts/package; package_clients "$target/package"; }
 step_install() { as_root scripts/checks/package "$target/package"; }

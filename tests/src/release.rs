@@ -1,17 +1,18 @@
 //! Samples of each release, in `tests/releases`. Every later version must be able to read them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use ureq::Body;
 use ureq::http::Response;
 
-use crate::binary::run;
+use crate::binary::{quorate, run};
 use crate::cluster::Cluster;
-use crate::http;
+use crate::{START_MAX, http};
 
 /// The nodes of the sample cluster have addresses of their own, because their layout contains them.
 pub const HOST: &str = "127.53.0.1";
@@ -20,8 +21,8 @@ pub const BASE_PORT: u16 = 7400;
 /// Its number of nodes.
 pub const NODES: u16 = 3;
 /// The buckets of the sample cluster.
-pub const BUCKETS: [&str; 7] = [
-    "carts", "counts", "maps", "names", "orders", "sets", "stock",
+const BUCKETS: [&str; 8] = [
+    "carts", "counts", "maps", "names", "orders", "redis-0", "sets", "stock",
 ];
 
 /// The file with the sample cluster, and with a backup of it.
@@ -33,6 +34,10 @@ pub const NEXT_LEVEL: &str = "TEST_QUORATE_NEXT_LEVEL";
 /// For values that expire: nearly the latest possible expiry time.
 const EXPIRY: &str = "2036-01-01T00:00:00Z";
 
+fn redis(key: &str, value: &Json) -> Json {
+    json!({"bucket": "redis-0", "key": key, "type": "redis", "value": value})
+}
+
 /// Values of every kind, as lines for `quorate import`.
 fn lines() -> String {
     let large = "0123456789abcdef".repeat(2_000);
@@ -43,6 +48,12 @@ fn lines() -> String {
         json!({"bucket": "maps", "properties": {"kind": "map", "local_conditions": true}}),
         json!({"bucket": "orders", "properties": {"group_by": "/"}}),
         json!({"bucket": "stock", "properties": {"group_by": "/", "kind": "counter"}}),
+        json!({"bucket": "redis-0", "properties": {"kind": "redis", "local_conditions": true}}),
+        redis("greeting", &json!({"string": "hello"})),
+        redis("langs", &json!({"set": ["de", "en"]})),
+        redis("scores", &json!({"zset": {"ada": "1.5"}})),
+        redis("steps", &json!({"list": ["one", "two"]})),
+        redis("user", &json!({"hash": {"name": "Ada"}})),
         json!({"bucket": "carts", "key": "bytes", "value_base64": "/wD+", "meta": {"by": "me"}}),
         json!({"bucket": "carts", "key": "empty", "value": ""}),
         json!({"bucket": "carts", "key": "large", "value": large, "content_type": "text/plain"}),
@@ -53,12 +64,56 @@ fn lines() -> String {
     lines.iter().map(|line| format!("{line}\n")).collect()
 }
 
-/// Stores values of every kind in a new cluster. Returns what its clients keep: contexts, a session
-/// and a token.
+/// Records the samples of this build in a folder.
 ///
 /// # Panics
-/// If a request fails.
-pub fn fill(cluster: &Cluster) -> Json {
+/// If a command fails, or a file cannot be written.
+pub fn record(samples: &Path) {
+    fs::create_dir_all(samples).expect("a writable folder");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut init = Command::new(quorate());
+    init.arg("init").arg(dir.path().join("cluster"));
+    init.args(["--nodes", &NODES.to_string(), "--host", HOST]);
+    let _ = run(init.args(["--base-port", &BASE_PORT.to_string()])).expect(0);
+    let mut cluster = Cluster::existing(dir, HOST, BASE_PORT, NODES);
+    cluster.start_all();
+
+    let kept = serde_json::to_string_pretty(&fill(&cluster)).expect("JSON");
+    fs::write(samples.join("clients.json"), kept + "\n").expect("a writable file");
+    let file = samples.join("export.ndjson").display().to_string();
+    let mut export = vec!["export", "--file", file.as_str()];
+    export.extend(BUCKETS);
+    cluster.ok(&export);
+    // The messages of this version, which a test of `protocol` compares with its code.
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let messages = root.join("../crates/protocol/tests/golden/messages.txt");
+    fs::copy(messages, samples.join("messages.txt")).expect("a copy");
+    let backup = cluster.dir().join("backup");
+    let to = backup.join("files").display().to_string();
+    fs::create_dir_all(&to).expect("a writable folder");
+    cluster.ok(&["backup", "create", "--to", &to]);
+    let key = cluster.dir().join("cluster/backup.key");
+    fs::copy(key, backup.join("backup.key")).expect("a key");
+
+    for number in 1..=NODES {
+        cluster.node(number).signal(Signal::TERM);
+    }
+    for number in 1..=NODES {
+        let ended = cluster.node(number).ended(START_MAX);
+        assert!(ended.success(), "node {number}: {ended}");
+    }
+    let pack = ["--create", "--gzip", "--exclude=LOG*"];
+    tar(
+        &pack,
+        &samples.join(ARCHIVE),
+        cluster.dir(),
+        &["cluster", "backup"],
+    );
+}
+
+/// Stores values of every kind in a new cluster. Returns what its clients keep: contexts, a session
+/// and a token.
+fn fill(cluster: &Cluster) -> Json {
     let file = cluster.dir().join("lines");
     fs::write(&file, lines()).expect("a file");
     cluster.ok(&["import", &file.to_string_lossy()]);
@@ -146,13 +201,15 @@ fn header(answer: &Response<Body>, name: &str) -> String {
     value.to_str().expect("text").to_owned()
 }
 
-/// Everything that the buckets of the samples contain, in a form that can be compared.
+/// Everything that a cluster has in the buckets of these lines, in a form that can be compared.
 ///
 /// # Panics
 /// If the export fails.
 #[must_use]
-pub fn exported(cluster: &Cluster) -> Vec<Json> {
-    let arguments: Vec<&str> = ["export"].into_iter().chain(BUCKETS).collect();
+pub fn exported(cluster: &Cluster, samples: &[Json]) -> Vec<Json> {
+    let buckets = samples.iter().filter_map(|line| line["bucket"].as_str());
+    let mut arguments = vec!["export"];
+    arguments.extend(buckets.collect::<BTreeSet<_>>());
     let export = cluster.ok(&arguments);
     canonical(&export.stdout)
 }
