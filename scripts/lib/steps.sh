@@ -6,7 +6,7 @@
 with_binary() { QUORATE_BINARY=${binary:-$target/debug/quorate} "$@"; }
 
 needs_build() {
-    will_run rust processes alone seeds models mutants rare-mutants || {
+    will_run rust processes alone seeds models mutants rare-mutants update || {
         [ -z "$binary" ] && will_run fresh-seeds redis alerts names http-api nginx bootstrap \
             quickstart console tour demo valkey-suite
     }
@@ -112,7 +112,7 @@ step_valkey_suite() { TMPDIR=/dev/shm with_binary scripts/checks/valkey-suite; }
 # Releases
 
 step_compatibility() { scripts/checks/compatibility; }
-step_update() { scripts/checks/update; }
+step_update() { scripts/checks/update --new "$target/debug/quorate"; }
 step_package_scripts() { as_root scripts/checks/package --scripts; }
 step_package() { scripts/package; package_clients "$target/package"; }
 step_install() { as_root scripts/checks/package "$target/package"; }

@@ -1,4 +1,4 @@
-//! Feature levels: the on-disk format versions, which say which releases can read a node's data.
+//! Feature levels, which say which releases can read a node's data.
 
 /// A level of what nodes store and send. A version that knows a level also reads everything that
 /// belongs to earlier ones.
