@@ -90,7 +90,6 @@ pub enum Answer {
     /// [`QuorumTimeout`] or an explained answer.
     InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<InSession>),
     /// The notifications of a node.
-    #[serde(rename = "News")]
     Notifications(Notifications),
     /// The item is in the backlog of the node. The messages of its bucket have so many listeners.
     Appended(u32),

@@ -85,7 +85,6 @@ pub enum KeyContent {
         context: Bytes,
     },
     /// A counter, set or map.
-    #[serde(rename = "Typed")] // The name on the wire.
     Crdt(TypedValue),
 }
 
@@ -164,9 +163,9 @@ pub struct Scan {
     /// and needs the tombstones of values that another replica still has.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub listed: Vec<Bytes>,
-    /// `Some(true)` if the client asks for a [superseded](crate::Superseded) generation. Otherwise,
+    /// Whether the client asks for a [superseded](crate::Superseded) generation. Otherwise,
     /// the replica refuses to scan one.
-    pub superseded: Option<bool>,
+    pub superseded: bool,
 }
 
 /// The reply to a [`Scan`].

@@ -108,10 +108,10 @@ pub struct CommitReport {
     pub full: Option<(u64, u64)>,
     /// The gray failures that the sender observes. `None` if it has nothing to report.
     pub health: Option<HealthReport>,
-    /// How often the sender has lost its connection to the receiver since its start. `None` for 0.
-    pub disconnects: Option<u64>,
-    /// Whether a majority of clocks contradicts that of the sender. `None` means no.
-    pub is_outvoted: Option<bool>,
+    /// How often the sender has lost its connection to the receiver since its start.
+    pub disconnects: u64,
+    /// Whether a majority of clocks contradicts that of the sender.
+    pub is_outvoted: bool,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.
@@ -135,8 +135,8 @@ pub struct PartsRequest {
     /// share. At most [`RANGES_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub ranges: Vec<(u64, u8)>,
-    /// `Some(true)` if the exchange is routine, so that an overloaded node may defer it.
-    pub is_routine: Option<bool>,
+    /// Whether the exchange is routine, so that an overloaded node may defer it.
+    pub is_routine: bool,
 }
 
 /// Asks for tombstones that are not garbage-collected yet.
@@ -186,8 +186,8 @@ pub struct Reconcile {
     /// At most [`MAINTENANCE_KEYS_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub records: Vec<KeyRecord>,
-    /// `Some(true)` if the exchange is routine, so that an overloaded node may defer it.
-    pub is_routine: Option<bool>,
+    /// Whether the exchange is routine, so that an overloaded node may defer it.
+    pub is_routine: bool,
 }
 
 /// A key and its record.

@@ -27,7 +27,6 @@ pub struct NotifyRequest {
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum NotifyAction {
     /// Return notifications as soon as there are any.
-    #[serde(rename = "Pull")]
     LongPoll(LongPoll),
     /// Add an item to the [`Topic::Messages`] of this bucket.
     Append(String, Notification),

@@ -33,8 +33,8 @@ pub struct Options {
     pub explain: bool,
     /// Whether a write will follow on condition that the value is unchanged. Then the node that
     /// will check the condition also coordinates the read, so that one clock decides whether the
-    /// value has expired. `None` means no.
-    pub before_write: Option<bool>,
+    /// value has expired.
+    pub before_write: bool,
     /// A random number that joins a read with `before_write` and the write after it. Between the
     /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
     /// client asks for this after its condition has failed, so that it succeeds on a busy key.

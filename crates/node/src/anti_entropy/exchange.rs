@@ -321,7 +321,7 @@ impl AntiEntropy {
             let asked = PartsRequest {
                 vnode,
                 ranges: ranges.iter().map(|r| (r.first(), r.depth())).collect(),
-                is_routine: exchange.is_routine.then_some(true),
+                is_routine: exchange.is_routine,
             };
             exchange.step = Step::Parts(ranges);
             self.keep(exchange);
@@ -389,7 +389,7 @@ impl AntiEntropy {
             let asked = MaintenanceRequest::Reconcile(Reconcile {
                 vnode,
                 records: records.clone(),
-                is_routine: exchange.is_routine.then_some(true),
+                is_routine: exchange.is_routine,
             });
             // Reserve budget for the answer, too.
             let returned = self.expected_bytes(&records);

@@ -63,8 +63,7 @@ impl NodeContext {
     pub(crate) fn hear_clock(&mut self, from: NodeId, report: &CommitReport) {
         if self.peers.contains_key(&from) {
             self.clocks.hear(from, self.now, report.clock_ms);
-            self.clocks
-                .note_outvoted(from, report.is_outvoted == Some(true));
+            self.clocks.note_outvoted(from, report.is_outvoted);
             self.compare_clocks();
         }
     }

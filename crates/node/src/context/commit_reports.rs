@@ -74,7 +74,7 @@ impl NodeContext {
         let report = CommitReport {
             layouts: self.layouts.digest(),
             clock_ms: self.clocks.own_ms(self.now),
-            is_outvoted: self.clocks.outvoted_by().map(|_| true),
+            is_outvoted: self.clocks.outvoted_by().is_some(),
             secret: self.config.secret.id(),
             full: self.host_stats.full().map(|full| (full.free, full.needed)),
             health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
@@ -86,7 +86,7 @@ impl NodeContext {
             };
             peer.is_report_due = false;
             let report = MaintenanceRequest::CommitReport(CommitReport {
-                disconnects: Some(peer.disconnects).filter(|count| *count > 0),
+                disconnects: peer.disconnects,
                 ..report.clone()
             });
             self.request_maintenance(node, report, Purpose::CommitReport);

@@ -136,7 +136,7 @@ pub(crate) struct Peer {
     /// How often this node has lost its connection to it.
     pub(crate) disconnects: u64,
     /// The same for the other direction, according to its last report.
-    pub(crate) reported_disconnects: Option<u64>,
+    pub(crate) reported_disconnects: u64,
     /// Whether it gets a commit report in the next round, even if it is idle.
     pub(crate) is_report_due: bool,
     /// Whether it has come up or gone down since this node started.

@@ -70,7 +70,7 @@ impl Coordinator {
             // A fallback without a hint knows nothing about the key. A hint may have only a part of
             // the value, so no script or transaction may build on it.
             let has_value = read.target.policy.rules().has_value(record, now_ms);
-            if !has_value.map_err(corrupt)? || read.needed.options.before_write == Some(true) {
+            if !has_value.map_err(corrupt)? || read.needed.options.before_write {
                 return Err(cx.no_primary(&read.target));
             }
         }

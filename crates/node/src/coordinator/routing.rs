@@ -305,7 +305,7 @@ fn decode(request: &Request, target: &Target) -> Result<(Decoded, Option<Exclusi
             (operations, exclusive)
         }
         // It goes to the node that will make the write, which may add data.
-        Request::Get(get) if get.options.before_write == Some(true) => {
+        Request::Get(get) if get.options.before_write => {
             (Decoded::new(), Some(Exclusive { adds: true }))
         }
         _ => (Decoded::new(), None),

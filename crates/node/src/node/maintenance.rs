@@ -274,7 +274,7 @@ impl Node {
             }
             MaintenanceRequest::Parts(asked) => match PartsJob::new(&asked) {
                 Ok(job) => {
-                    let class = WorkClass::of_exchange(asked.is_routine == Some(true));
+                    let class = WorkClass::of_exchange(asked.is_routine);
                     return self.cx.add_maintenance_job(waiter, Job::Parts(class, job));
                 }
                 Err(refusal) => Err(refusal),
@@ -290,7 +290,7 @@ impl Node {
             MaintenanceRequest::Reconcile(asked) => {
                 let bootstraps = |node| self.cx.bootstraps(node, asked.vnode);
                 let is_for_bootstrap = matches!(waiter, Waiter::Peer(from, _) if bootstraps(from));
-                let class = WorkClass::of_exchange(asked.is_routine == Some(true));
+                let class = WorkClass::of_exchange(asked.is_routine);
                 let job = Job::Reconcile(class, ReconcileJob::new(asked, is_for_bootstrap));
                 return self.cx.add_maintenance_job(waiter, job);
             }

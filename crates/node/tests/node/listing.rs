@@ -352,7 +352,7 @@ fn a_listing_with_values_returns_what_gets_return() {
 fn a_scan_at_a_node_that_is_no_replica_is_refused() {
     let mut c = Cluster::of(5);
     let scan = Scan {
-        superseded: None,
+        superseded: false,
         set: c.vnode("k").set,
         bucket: BucketId::new(BUCKET, 0),
         kind: BucketKind::Register,

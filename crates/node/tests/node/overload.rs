@@ -24,7 +24,7 @@ fn comparing() -> Limits {
 }
 
 /// The flag `is_routine` of a request for parts or records. `None` for all other messages.
-fn routine_flag(e: &Envelope) -> Option<Option<bool>> {
+fn routine_flag(e: &Envelope) -> Option<bool> {
     match e.as_maintenance()? {
         MaintenanceRequest::Parts(asked) => Some(asked.is_routine),
         MaintenanceRequest::Reconcile(asked) => Some(asked.is_routine),
@@ -33,11 +33,7 @@ fn routine_flag(e: &Envelope) -> Option<Option<bool>> {
 }
 
 /// Like [`Cluster::run_without`]. Returns the [`routine_flag`] of each request of an exchange.
-fn exchange_requests(
-    c: &mut Cluster,
-    time: Duration,
-    stays: fn(&Envelope) -> bool,
-) -> Vec<Option<bool>> {
+fn exchange_requests(c: &mut Cluster, time: Duration, stays: fn(&Envelope) -> bool) -> Vec<bool> {
     let mut flags = Vec::new();
     c.run_without(time, |e| {
         flags.extend(routine_flag(e));
@@ -89,7 +85,7 @@ fn a_routine_exchange_repairs_a_difference_that_two_comparisons_have_found() {
     lose_write(&mut c, KEY);
     let flags = exchange_requests(&mut c, 4 * SECOND, |_| false);
     assert_eq!(c.live(2, KEY), ["lost"]);
-    assert!(flags.iter().all(|flag| *flag == Some(true)), "{flags:?}");
+    assert!(!flags.contains(&false), "{flags:?}");
 }
 
 /// No two comparisons find the same difference, so the exchange begins after the 16th.
@@ -111,7 +107,7 @@ fn the_exchange_with_a_returning_node_begins_at_once_and_is_not_routine() {
     c.reconnect(2);
     let flags = exchange_requests(&mut c, 400 * MS, |_| false);
     assert_eq!(c.live(2, KEY), ["missed"]);
-    assert!(flags.iter().all(Option::is_none), "{flags:?}");
+    assert!(!flags.contains(&true), "{flags:?}");
 }
 
 /// Runs until `is_done` returns true, and returns how long that took. Meanwhile, these nodes are

@@ -28,7 +28,7 @@ fn a_script_reads_where_it_writes() {
     assert_eq!(c.call(second, get("limit")), KeyAnswer::Absent.into());
 
     let before_write = Options {
-        before_write: Some(true),
+        before_write: true,
         ..Options::default()
     };
     let read = c.call(second, get("limit").with(before_write)).crdt();

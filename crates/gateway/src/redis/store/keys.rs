@@ -79,7 +79,7 @@ impl Store {
             ttl_ms: self.ttl_ms().await?,
         };
         let options = Options {
-            before_write: Some(true),
+            before_write: true,
             reservation,
             ..Options::default()
         };

@@ -260,7 +260,7 @@ impl Coordinator {
                 bytes_max: list.query.bytes_max as u32,
                 records: ask.records,
                 listed: ask.listed.clone(),
-                superseded: Superseded::parse_name(&list.query.list.bucket).map(|_| true),
+                superseded: Superseded::parse_name(&list.query.list.bucket).is_some(),
             });
             let scan_id = cx.fresh_id();
             list.note_scan(scan_id, ask);
@@ -370,9 +370,10 @@ impl Coordinator {
 
     /// Checks a scan, and returns the job for it.
     fn scan_job(&mut self, cx: &mut NodeContext, scan: &Scan) -> Result<ScanJob, Refusal> {
-        let stale = match scan.superseded {
-            Some(true) => cx.buckets.reject_dropped(scan.bucket, scan.set),
-            _ => cx.buckets.reject_stale(scan.bucket, scan.set),
+        let stale = if scan.superseded {
+            cx.buckets.reject_dropped(scan.bucket, scan.set)
+        } else {
+            cx.buckets.reject_stale(scan.bucket, scan.set)
         };
         if let Some(refusal) = stale {
             return Err(refusal);

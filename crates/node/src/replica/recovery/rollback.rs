@@ -145,8 +145,8 @@ impl RollbackDetector {
             secret: 0,
             full: None,
             health: None,
-            disconnects: None,
-            is_outvoted: None,
+            disconnects: 0,
+            is_outvoted: false,
         }
     }
 

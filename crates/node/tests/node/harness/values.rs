@@ -124,7 +124,7 @@ pub(crate) fn run_all(key: &str, lines: &[&str]) -> Request {
 /// The options of a script's requests during its reservation of a key.
 pub(crate) fn reserving(number: u32) -> Options {
     Options {
-        before_write: Some(true),
+        before_write: true,
         reservation: Some(number),
         ..Options::default()
     }

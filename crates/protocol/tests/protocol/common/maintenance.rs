@@ -55,8 +55,8 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
                 secret: 0x0123_4567,
                 full: None,
                 health: None,
-                disconnects: None,
-                is_outvoted: None,
+                disconnects: 0,
+                is_outvoted: false,
             }),
         ),
         (
@@ -71,7 +71,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
             MaintenanceRequest::Parts(PartsRequest {
                 vnode: VNODE,
                 ranges: vec![(0, 0), (0xab << 56, 1)],
-                is_routine: None,
+                is_routine: false,
             }),
         ),
         (
@@ -93,7 +93,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
             MaintenanceRequest::Reconcile(Reconcile {
                 vnode: VNODE,
                 records: vec![record(&[1, 0, 0]), record(&[])],
-                is_routine: None,
+                is_routine: false,
             }),
         ),
         (

@@ -72,7 +72,7 @@ fn options(rng: &mut ChaCha12Rng) -> Options {
         sloppy: [None, Some(true), Some(false)][rng.random_range(0..3)],
         return_body: rng.random_bool(0.5),
         explain: rng.random_bool(0.1),
-        before_write: rng.random_bool(0.1).then_some(true),
+        before_write: rng.random_bool(0.1),
         ..Options::default()
     }
 }

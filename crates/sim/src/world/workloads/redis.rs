@@ -344,7 +344,7 @@ impl RedisClients {
         if effect == Effect::Read {
             let reservation = self.log.sent.len() as u32;
             options.reservation = self.rng.random_bool(0.7).then_some(reservation);
-            options.before_write = Some(true);
+            options.before_write = true;
             let get = Get::new(BUCKET_NAME, key.clone(), options);
             return (key, effect, Request::Get(get));
         }

@@ -149,7 +149,7 @@ impl Transfers {
         let requests = if op.task == Task::CreateBucket {
             vec![set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis))]
         } else if op.reads_key() {
-            options.before_write = Some(true);
+            options.before_write = true;
             let key = key_of(&tag, KEYS[op.read.len()]);
             vec![Request::Get(Get::new(BUCKET_NAME, key, options))]
         } else {

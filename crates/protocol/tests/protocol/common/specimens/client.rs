@@ -77,7 +77,7 @@ fn options() -> Options {
         sloppy: Some(false),
         return_body: true,
         explain: true,
-        before_write: None,
+        before_write: false,
         reservation: None,
         answer_bytes_max: None,
         session_bytes_max: None,
@@ -231,7 +231,7 @@ fn other_requests() -> Vec<(&'static str, Request)> {
                 text("redis-0"),
                 text("ann"),
                 Options {
-                    before_write: Some(true),
+                    before_write: true,
                     ..Options::default()
                 },
             )),

@@ -61,7 +61,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
         (
             "scan",
             ReplicaRequest::Scan(Scan {
-                superseded: None,
+                superseded: false,
                 set: vnode.set,
                 bucket,
                 kind: BucketKind::Register,
