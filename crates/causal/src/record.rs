@@ -413,10 +413,13 @@ impl Digest {
         Digest::of([].into_iter())
     }
 
-    /// Another digest, for a record that has the same dots and lacks data.
+    /// The digest of a record with the same values, of which those with these dots lack their data.
     #[must_use]
-    pub fn inverted(self) -> Self {
-        Digest(self.0.map(|byte| !byte))
+    pub fn lacking(self, dots: &DotSet) -> Self {
+        if dots.is_empty() {
+            return self;
+        }
+        Digest::of_bytes(&[&self.0[..], &dots.encode()[..]].concat())
     }
 
     /// The digest of these dots, which must come in ascending order.
@@ -432,8 +435,12 @@ impl Digest {
                 all.extend_from_slice(&time.end_ms.to_be_bytes());
             }
         }
+        Digest::of_bytes(&all)
+    }
+
+    fn of_bytes(bytes: &[u8]) -> Self {
         let mut digest = [0; 16];
-        digest.copy_from_slice(&blake3::hash(&all).as_bytes()[..16]);
+        digest.copy_from_slice(&blake3::hash(bytes).as_bytes()[..16]);
         Digest(digest)
     }
 }

@@ -100,6 +100,7 @@ use quorate_causal::{Digest, DotSet, Record, Sibling};
 
 pub use base::context::CausalContext;
 pub use base::difference::TooFar;
+use base::expiry::is_over;
 pub use base::expiry::{ExpiryRule, NewExpiry};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
 use base::format::Format;
@@ -204,18 +205,39 @@ pub fn without_confirmed_data(
 /// Whether the data of a value in this record was deleted, because the value had expired.
 #[must_use]
 pub fn lacks_data(record: &Record) -> bool {
-    let lacks_data = |value: &Sibling| format_of(&value.payload).lacks_data(value);
-    record.live().iter().any(lacks_data)
+    record.live().iter().any(value_lacks_data)
 }
 
-/// The digest by which exchanges compare a record. It is [`Record::digest`], unless a value needs
-/// its data back. Then it differs from that of a replica with the data.
+fn value_lacks_data(value: &Sibling) -> bool {
+    format_of(&value.payload).lacks_data(value)
+}
+
+/// The digest by which replicas compare a record. It extends [`Record::digest`] by the dots of the
+/// values that lack their data. So a copy without the data differs from a complete one.
 #[must_use]
 pub fn compared_digest(record: &Record) -> Digest {
-    match format_in(record).needs_data(record) {
-        true => record.digest().inverted(),
-        false => record.digest(),
+    let lacking = record.live().iter().filter(|value| value_lacks_data(value));
+    let dots: DotSet = lacking.map(|value| value.range.dot).collect();
+    record.digest().lacking(&dots)
+}
+
+/// Deletes the data from `merged` that `copy` lacks. `copy` is one of the records that were merged.
+/// A value keeps its data if it has not expired at time `at_ms`, or if it has a later expiry time
+/// than at the deletion.
+pub fn repeat_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
+    let mut live = Vec::with_capacity(merged.live().len());
+    for (value, end_ms) in merged.ends() {
+        let mut value = value.clone();
+        if let Some(rest) = copy.find(value.range.dot)
+            && value_lacks_data(rest)
+            && let Some(deleted_ms) = format_of(&rest.payload).expiry_at_deletion_ms(rest)
+            && is_over(end_ms, at_ms.min(deleted_ms))
+        {
+            value.payload = rest.payload.clone();
+        }
+        live.push(value);
     }
+    *merged = Record::from_parts(live, merged.tombstones().clone());
 }
 
 /// Whether an expired value in this record must stay, because it hides others. The others are

@@ -32,9 +32,10 @@ pub(crate) trait Format {
         false
     }
 
-    /// Whether a value without its data has got a later expiry time since. It needs the data back.
-    fn needs_data(&self, _record: &Record) -> bool {
-        false
+    /// The expiry time that a value had when its data was deleted, in milliseconds since the Unix
+    /// epoch. Call this only for a value that lacks its data.
+    fn expiry_at_deletion_ms(&self, value: &Sibling) -> Option<u64> {
+        value.expiry.at_ms()
     }
 
     /// Whether an expired value must stay, because it hides others in the record.

@@ -190,8 +190,8 @@ impl Format for Redis {
         has_no_data(&value.payload)
     }
 
-    fn needs_data(&self, record: &Record) -> bool {
-        no_data::needs_data(record)
+    fn expiry_at_deletion_ms(&self, value: &Sibling) -> Option<u64> {
+        item::Item::of(value).ok()?.end_ms
     }
 
     fn hides_others(&self, record: &Record) -> bool {

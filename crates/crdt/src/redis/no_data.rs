@@ -8,8 +8,7 @@
 
 use quorate_causal::{DotSet, Record};
 
-use super::item::{Item, RedisContent, has_no_data, is_removal};
-use super::state::State;
+use super::item::{Item, RedisContent, is_removal};
 
 /// The record without the data of the items with these dots. Pass only items that have expired.
 /// `None` if this saves fewer than `saved_min` bytes, or if the record is not of kind `redis`.
@@ -31,11 +30,4 @@ pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) 
         live.push(sibling);
     }
     (saved >= saved_min).then(|| Record::from_parts(live, record.tombstones().clone()))
-}
-
-/// Whether a value without its data has got a later expiry time since. It needs the data back then.
-pub(crate) fn needs_data(record: &Record) -> bool {
-    let mut live = record.live().iter();
-    live.any(|sibling| has_no_data(&sibling.payload))
-        && State::of(record, 0).is_ok_and(|state| state.needs_data())
 }

@@ -139,12 +139,6 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether an epoch whose data was deleted has got a later expiry time since.
-    pub(super) fn needs_data(&self) -> bool {
-        let mut items = self.without_data();
-        items.any(|stored| !is_over(stored.end_ms, stored.item.end_ms.unwrap_or(0)))
-    }
-
     fn hide_earlier(&mut self) {
         let began_ms = began_ms(self.latest);
         let ended = self

@@ -1,14 +1,13 @@
-//! Expired Redis values give their disk space back while a replica is down. A value without its
-//! data is never shown, and gets the data back if it was extended.
+//! Expired values give their disk space back while a replica is down. A value without its data is
+//! never shown. An exchange restores the data if the value was extended, or if clocks were ahead.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::lacks_data;
 use quorate_crdt::redis::Reply;
 use quorate_node::Limits;
-use quorate_protocol::BucketKind;
+use quorate_protocol::{BucketKind, MaintenanceRequest};
 
 use crate::harness::*;
 
@@ -185,26 +184,106 @@ fn a_delete_hides_a_value_whose_data_comes_back() {
     assert_eq!(c.redis(replicas[0], "k", "GETDEL"), Reply::Nil);
 }
 
-/// The clocks of two replicas are ahead while the third one is down, and are corrected later. All
-/// three have the same digest.
-#[test]
-fn an_ordinary_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
-    let mut c = Cluster::collecting(3);
-    let large = "v".repeat(1_000);
-    c.store(0, lasting_ttl(put("k", &large)).with(w(3)));
+/// The kinds whose values can lack their data.
+const KINDS: [BucketKind; 3] = [BucketKind::Register, BucketKind::Lww, BucketKind::Redis];
+
+/// Three replicas have a large value that lives for a minute. Then n2 goes down.
+fn with_large_value(kind: BucketKind) -> Cluster {
+    let mut c;
+    if kind == BucketKind::Redis {
+        c = collecting_redis(&["here"; 3]);
+        store(&mut c);
+    } else {
+        c = Cluster::expiring(3, kind);
+        wait(&mut c, Duration::ZERO);
+        c.call(0, lasting_ttl(put("k", &"v".repeat(1_000))).with(w(3)));
+    }
     c.disconnect(2);
-    for ahead_ms in [100_000, 100_000, 0] {
+    c
+}
+
+/// Runs for a few seconds, in which the clocks of n0 and n1 are so far ahead. n2 gets no report of
+/// its clock, so it does not sweep.
+fn run_ahead(c: &mut Cluster, ahead_ms: u64) {
+    for _ in 0..2 {
         for at in 0..2 {
             let clock_ms = c.now_ms() + ahead_ms;
             c.set_clock_to(at, clock_ms);
         }
-        c.run_for(2 * SECOND);
+        c.quietly(|c| c.run_for(3 * SECOND));
     }
-    assert!(lacks_data(&c.record(0, "k")) && lacks_data(&c.record(1, "k")));
+}
+
+fn replicas_without_data(c: &Cluster) -> Vec<usize> {
+    Vec::from_iter((0..3).filter(|at| lacks_data(&c.record(*at, "k"))))
+}
+
+/// Runs for a few seconds, in which no replica confirms an expiry for another one.
+fn run_without_gc(c: &mut Cluster) {
+    c.run_without(3 * SECOND, |e| {
+        matches!(
+            e.as_maintenance(),
+            Some(MaintenanceRequest::ConfirmTombstones(_))
+        )
+    });
+}
+
+/// The clocks of n0 and n1 are ahead while n2 is down, and are corrected later. All three have the
+/// same dots and expiry times. No client reads the value.
+fn restore_after_wrong_clocks(kind: BucketKind) {
+    let mut c = with_large_value(kind);
+    let complete = c.record(2, "k");
+    run_ahead(&mut c, 100_000);
+    run_ahead(&mut c, 0);
+    assert_eq!(replicas_without_data(&c), [0, 1]);
     c.reconnect(2);
-    c.run_for(8 * SECOND);
+    run_without_gc(&mut c);
     for at in 0..3 {
-        let payload: Bytes = c.record(at, "k").live()[0].payload.clone();
-        assert!(payload.len() > 1_000, "n{at}");
+        assert_eq!(c.record(at, "k").live(), complete.live(), "n{at}");
+    }
+}
+
+#[test]
+fn an_ordinary_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
+    restore_after_wrong_clocks(BucketKind::Register);
+}
+
+#[test]
+fn an_lww_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
+    restore_after_wrong_clocks(BucketKind::Lww);
+}
+
+#[test]
+fn a_redis_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
+    restore_after_wrong_clocks(BucketKind::Redis);
+}
+
+/// n2 deletes its data instead. So the records are equal, and no later exchange sends them.
+#[test]
+fn a_replica_that_returns_does_not_refill_the_others_with_expired_data() {
+    for kind in KINDS {
+        let mut c = with_large_value(kind);
+        c.pass(TTL + SKEW);
+        run_ahead(&mut c, 0);
+        assert_eq!(replicas_without_data(&c), [0, 1], "{kind}");
+        c.reconnect(2);
+        run_without_gc(&mut c);
+        assert_eq!(replicas_without_data(&c), [0, 1, 2], "{kind}");
+    }
+}
+
+/// The value has expired, but the clock of another node may be behind.
+#[test]
+fn a_replica_keeps_its_own_data_until_all_clocks_have_passed_the_expiry_time() {
+    for kind in KINDS {
+        let mut c = with_large_value(kind);
+        let (began_ms, complete) = (c.now_ms(), c.record(2, "k"));
+        run_ahead(&mut c, 100_000);
+        run_ahead(&mut c, 0);
+        c.pass(TTL + SECOND - Duration::from_millis(c.now_ms() - began_ms));
+        let without_data = c.record(0, "k");
+        c.store_record(2, "k", &without_data);
+        c.store_record(0, "k", &complete);
+        assert_eq!(replicas_without_data(&c), [0, 1], "{kind}");
     }
 }

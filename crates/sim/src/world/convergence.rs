@@ -331,6 +331,7 @@ impl World {
     fn differences(&self, bucket: &str, key: &str, replicas: Vec<usize>) -> Vec<String> {
         let mut found = Vec::new();
         let mut first: Option<(usize, Vec<Dot>)> = None;
+        let (mut complete, mut lacking) = (None, None);
         for replica in replicas {
             let Some(node) = &self.slots[replica].node else {
                 continue;
@@ -359,6 +360,11 @@ impl World {
                     range.dot
                 ));
             }
+            if quorate_crdt::lacks_data(&record) {
+                lacking = Some(replica);
+            } else {
+                complete = Some(replica);
+            }
             let clock = node.inspect().clock_of(bucket, key).unwrap_or_default();
             for dot in dots
                 .iter()
@@ -375,6 +381,11 @@ impl World {
                 )),
                 Some(_) => {}
             }
+        }
+        if let (Some(complete), Some(lacking)) = (complete, lacking) {
+            found.push(format!(
+                "key {key}: at rest node {lacking} lacks data, and node {complete} does not"
+            ));
         }
         found
     }

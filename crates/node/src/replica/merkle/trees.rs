@@ -3,8 +3,9 @@
 //!
 //! Each record with a live value has a leaf. It is stored as a small entry, sorted by the hash of
 //! the key. The entry contains the digest of the record's live write ids (dots) and their expiry
-//! times, and is written in one batch with the record. The sums above the leaves are kept in memory
-//! (`sums`). Tombstones are not part of the tree (rule R14).
+//! times, and is written in one batch with the record. The digest also covers which values lack
+//! their data. The sums above the leaves are kept in memory (`sums`). Tombstones are not part of
+//! the tree (rule R14).
 
 use std::ops::ControlFlow;
 

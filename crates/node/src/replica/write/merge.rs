@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Sibling, Union};
+use quorate_crdt::lacks_data;
 use quorate_protocol::{BucketId, Merge, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
+use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
 use crate::replica::durability::{Due, level_of};
 use crate::replica::rows::KeyRef;
@@ -202,12 +204,17 @@ impl<W> Replica<W> {
         } else {
             dots.clock()
         };
+        let own = (lacks_data(&record) || lacks_data(&alive)).then(|| record.clone());
         let change = record.admit(&alive, known, seen);
+        if let Some(own) = &own {
+            keep_data_deleted(&mut record, own, &alive, self.wall_clock);
+        }
+        let is_same = own.map_or(change.is_none(), |own| own == record);
         let has_unknown = change
             .already_seen
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
-        let changed = !already_removed.is_empty() || !change.is_none();
+        let changed = !already_removed.is_empty() || !is_same;
         let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
         if source == Source::DryRun {
             return Ok(Merged {
@@ -275,4 +282,15 @@ pub(crate) fn decode_changes(merge: &Merge) -> Result<Vec<Record>, Refusal> {
     records
         .collect::<Result<_, _>>()
         .map_err(|e| Refusal::Malformed(format!("cannot decode the record to merge: {e}")))
+}
+
+/// Completes the merge of `own` and `incoming`, if one of them lacks data (decision 40). The data
+/// of an expired value stays deleted. Any other value keeps the data that the merge has restored.
+///
+/// So a replica that returns does not refill the disks of the others, and an exchange makes both
+/// records equal. This replica refuses data as soon as it hides the value. It deletes its own data
+/// only when all clocks have passed the expiry time.
+fn keep_data_deleted(merged: &mut Record, own: &Record, incoming: &Record, clock: WallClock) {
+    quorate_crdt::repeat_deletion(merged, incoming, clock.expired_up_to_ms);
+    quorate_crdt::repeat_deletion(merged, own, clock.now_ms);
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
-use quorate_crdt::{KeyCommand, lacks_data};
+use quorate_crdt::{KeyCommand, compared_digest};
 use quorate_protocol::{Answer, QuorumCause, QuorumTimeout, Refusal, RequestId};
 use quorate_ring::NodeId;
 
@@ -206,12 +206,8 @@ impl ReadState {
             .get(&node)
             .is_some_and(|asked| asked.repeats == repeats)
         {
-            let digest = match lacks_data(&record) {
-                // Another replica may have the same dots, and also their data.
-                true => record.digest().inverted(),
-                false => record.digest(),
-            };
-            self.record_digests.insert(node, digest);
+            // Another replica may have the same dots, and also the data that this record lacks.
+            self.record_digests.insert(node, compared_digest(&record));
             self.heard.insert(node, Heard::Record(record));
             self.removed.insert(node, removed);
         }
