@@ -439,32 +439,6 @@ pub(crate) fn sync_period(asked: &VnodeTombstones) -> Duration {
     }
 }
 
-/// Sends the records of unexpired values to a replica that has asked to confirm them as expired.
-/// That replica lacks a later expiry time, or it has deleted the data while the clocks were wrong.
-/// In the second case it has the same digest, so no exchange would bring the data back.
-pub(crate) fn send_unexpired(
-    cx: &mut NodeContext,
-    to: NodeId,
-    asked: &VnodeTombstones,
-    confirmed: &[Bytes],
-) {
-    for (entry, confirmed) in asked.keys.iter().zip(confirmed) {
-        if !entry.expired || *confirmed == entry.dots {
-            continue;
-        }
-        let record = cx
-            .replica
-            .load_record(asked.vnode, entry.bucket, &entry.key);
-        let (Ok(mut record), Ok(dots)) = (record, DotSet::decode(&entry.dots)) else {
-            continue;
-        };
-        record.hide_expired(cx.replica.wall_clock().now_ms);
-        if record.live().iter().any(|s| dots.contains(s.range.dot)) {
-            send_record(cx, asked.vnode, entry, to);
-        }
-    }
-}
-
 /// Sends this node's record of a key to a replica that did not confirm the removal. Such a replica
 /// may lack the value that replaced the removed one. The record contains both the removal and that
 /// value. Returns its size for the rate limit.

@@ -23,7 +23,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::{ANSWER_WITHIN, PendingRequest, Purpose};
 use crate::context::reconcile::ReconcileJob;
-use crate::gc::tombstone_gc::{send_unexpired, sync_period};
+use crate::gc::tombstone_gc::sync_period;
 use crate::host_stats::Full;
 use crate::node::Node;
 use crate::replica::merkle::roots::RootsJob;
@@ -304,9 +304,6 @@ impl Node {
                     .cx
                     .replica
                     .confirm_tombstones(asked.vnode, &asked.keys, &over);
-                if let (Waiter::Peer(from, _), Ok(confirmed)) = (waiter, &confirmed) {
-                    send_unexpired(&mut self.cx, from, &asked, confirmed);
-                }
                 let reply = match confirmed {
                     Ok(confirmed) => ReplicaReply::Maintenance(Box::new(
                         MaintenanceReply::TombstonesConfirmed(confirmed),
