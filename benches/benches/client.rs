@@ -64,9 +64,10 @@ async fn act(client: &Client, kind: Kind, writes: bool, number: u64) -> Result<(
     };
     let operation = match kind {
         Kind::Register | Kind::Lww => {
-            return match writes {
-                true => client.bucket(bucket).put(key, element()).await.map(drop),
-                false => client.bucket(bucket).get(key).await.map(drop),
+            return if writes {
+                client.bucket(bucket).put(key, element()).await.map(drop)
+            } else {
+                client.bucket(bucket).get(key).await.map(drop)
             };
         }
         Kind::Counter => Operation::Increment(1),
@@ -83,13 +84,14 @@ async fn act(client: &Client, kind: Kind, writes: bool, number: u64) -> Result<(
         },
         other => panic!("{other} is not measured"),
     };
-    match writes {
-        true => client
+    if writes {
+        client
             .bucket(bucket)
             .change(key, &operation)
             .await
-            .map(drop),
-        false => client.bucket(bucket).show(key).await.map(drop),
+            .map(drop)
+    } else {
+        client.bucket(bucket).show(key).await.map(drop)
     }
 }
 

@@ -67,9 +67,10 @@ impl Load<'_> {
             let put = number.is_multiple_of(2);
             let number = number / 2;
             let node = &self.nodes[number as usize % self.nodes.len()];
-            let status = match put {
-                true => agent.put(format!("{node}/put-{number}")).send(self.value),
-                false => agent.get(format!("{node}/get-{}", number % KEYS)).call(),
+            let status = if put {
+                agent.put(format!("{node}/put-{number}")).send(self.value)
+            } else {
+                agent.get(format!("{node}/get-{}", number % KEYS)).call()
             };
             // A get is complete when its body has arrived.
             let status = status.and_then(|mut answer| {

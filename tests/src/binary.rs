@@ -24,9 +24,10 @@ pub fn quorate() -> &'static Path {
         let own = std::env::current_exe().expect("the path of this test");
         let dir = own.parent().expect("the directory of this test");
         // The test runs from target/debug/deps/TEST-HASH or target/debug/examples/PROGRAM.
-        let profile = match dir.ends_with("deps") || dir.ends_with("examples") {
-            true => dir.parent().expect("the directory of the build profile"),
-            false => dir,
+        let profile = if dir.ends_with("deps") || dir.ends_with("examples") {
+            dir.parent().expect("the directory of the build profile")
+        } else {
+            dir
         };
         let binary = profile.join("quorate");
         if !binary.exists() {

@@ -136,9 +136,10 @@ impl Quorums {
 
     /// The minimum number of primaries that take part in a write and in a read.
     fn strict(self, nodes: u16) -> (usize, usize) {
-        let fallbacks = match self.sloppy {
-            true => usize::from(nodes).saturating_sub(REPLICAS),
-            false => 0,
+        let fallbacks = if self.sloppy {
+            usize::from(nodes).saturating_sub(REPLICAS)
+        } else {
+            0
         };
         let sure = |all: usize, primaries: usize| primaries.max(all.saturating_sub(fallbacks));
         let ((w, r), (pw, pr)) = (self.all, self.primaries);
@@ -213,9 +214,10 @@ impl<'a> Client<'a> {
     pub fn act_with(&mut self, rng: &mut ChaCha8Rng, quorums: Quorums) {
         let era = self.recorder.now() / ERA_US;
         // Sometimes use an older key again, which no client has touched for a long time.
-        let era = match rng.random_bool(0.1) {
-            true => rng.random_range(0..=era),
-            false => era,
+        let era = if rng.random_bool(0.1) {
+            rng.random_range(0..=era)
+        } else {
+            era
         };
         let number = rng.random_range(0..KEYS);
         let key = format!("{era}-{number}");
@@ -267,9 +269,10 @@ impl<'a> Client<'a> {
 
     fn recall(&self, key: &str, rng: &mut ChaCha8Rng) -> Option<Observation> {
         let known = self.contexts.get(key)?;
-        match rng.random_bool(0.2) {
-            true => known.choose(rng).cloned(),
-            false => known.last().cloned(),
+        if rng.random_bool(0.2) {
+            known.choose(rng).cloned()
+        } else {
+            known.last().cloned()
         }
     }
 

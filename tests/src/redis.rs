@@ -97,9 +97,10 @@ impl RedisClient {
             ("$", Ok(len)) => {
                 let mut text = vec![0; len + 2];
                 self.0.read_exact(&mut text)?;
-                Ok(match len > 2_000 {
-                    true => line,
-                    false => String::from_utf8_lossy(&text[..len]).into_owned(),
+                Ok(if len > 2_000 {
+                    line
+                } else {
+                    String::from_utf8_lossy(&text[..len]).into_owned()
                 })
             }
             ("*", Ok(count)) => {

@@ -282,9 +282,10 @@ impl Cgroup {
     fn create(dir: PathBuf, bytes: u64) -> Cgroup {
         fs::create_dir_all(&dir).expect("BENCH_CGROUP is writable");
         let version_1 = dir.join("memory.limit_in_bytes");
-        let limit = match version_1.exists() {
-            true => version_1,
-            false => dir.join("memory.max"),
+        let limit = if version_1.exists() {
+            version_1
+        } else {
+            dir.join("memory.max")
         };
         fs::write(limit, bytes.to_string()).expect("BENCH_CGROUP has the memory controller");
         Cgroup(dir)

@@ -59,15 +59,16 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
             return vec![of_cluster(&[Role::Operator])];
         }
     };
-    let of_buckets = request
-        .buckets()
-        .map(|bucket| match bucket.starts_with(RESERVED_PREFIX) {
+    let of_buckets = request.buckets().map(|bucket| {
+        if bucket.starts_with(RESERVED_PREFIX) {
             // The cluster stores its own data in these buckets, such as the credentials.
-            true => of_cluster(&[Role::Operator]),
-            false => Need {
+            of_cluster(&[Role::Operator])
+        } else {
+            Need {
                 roles,
                 scope: Scope::Bucket(bucket),
-            },
-        });
+            }
+        }
+    });
     of_buckets.collect()
 }

@@ -69,9 +69,10 @@ impl ClusterReader {
     /// A majority of the replicas in each region must answer. So the backup has every write that
     /// was acknowledged before it began, even one with a local quorum in another region.
     fn options(&self) -> Options {
-        let r = match self.lacks_region.load(Ordering::Relaxed) {
-            true => Quorum::Local,
-            false => Quorum::Each,
+        let r = if self.lacks_region.load(Ordering::Relaxed) {
+            Quorum::Local
+        } else {
+            Quorum::Each
         };
         Options {
             r: Some(r),
@@ -199,9 +200,10 @@ impl ClusterReader {
             partition: Some(Partition(partition)),
             ..List::default()
         };
-        let sent = match known.is_empty() {
-            true => self.all_values(list, partition, &pages).await,
-            false => self.changes(list, partition, known, &pages).await,
+        let sent = if known.is_empty() {
+            self.all_values(list, partition, &pages).await
+        } else {
+            self.changes(list, partition, known, &pages).await
         };
         if let Err(error) = sent {
             // If the receiver is gone, the backup has failed already.

@@ -244,11 +244,12 @@ impl Repository {
         let listed = self.store.list(Some(&Path::from(&*folder)));
         let listed = listed.take(FILES_MAX + 1).try_collect::<Vec<ObjectMeta>>();
         let listed = self.within(&format!("list {folder}"), listed).await?;
-        match listed.len() > FILES_MAX {
-            true => Err(Error::Refused(format!(
+        if listed.len() > FILES_MAX {
+            Err(Error::Refused(format!(
                 "{folder} has more than {FILES_MAX} files: use another place for the next backups"
-            ))),
-            false => Ok(listed),
+            )))
+        } else {
+            Ok(listed)
         }
     }
 

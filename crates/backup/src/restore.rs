@@ -194,9 +194,10 @@ pub async fn restore(
         }
     }
     let found = restored.keys + restored.present + restored.expired + restored.refused_count;
-    restored.lost = match keys.damaged.is_empty() {
-        true => 0,
-        false => expected.saturating_sub(found),
+    restored.lost = if keys.damaged.is_empty() {
+        0
+    } else {
+        expected.saturating_sub(found)
     };
     restored.damage = keys.damaged.iter().map(Damage::of).collect();
     if options.credentials {
@@ -316,12 +317,11 @@ async fn write(
                 false => return Ok(Outcome::Expired),
             }
         }
-        return match is_refused {
-            true => Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {error}"))),
-            false => Err(Error::cluster(format!(
-                "cannot write '{key}' of '{bucket}'"
-            ))(error)),
-        };
+        if is_refused {
+            return Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {error}")));
+        }
+        let what = format!("cannot write '{key}' of '{bucket}'");
+        return Err(Error::cluster(what)(error));
     }
 }
 

@@ -120,9 +120,10 @@ impl Schedule {
         let known = self.under_way.filter(|(known, _)| *known == progress);
         let (_, since) = *self.under_way.insert(known.unwrap_or((progress, now)));
         let wait = INTERRUPTED_AFTER.saturating_sub(now.saturating_sub(since));
-        Ok(match wait.is_zero() {
-            true => Next::BackUp,
-            false => Next::UnderWay(wait),
+        Ok(if wait.is_zero() {
+            Next::BackUp
+        } else {
+            Next::UnderWay(wait)
         })
     }
 

@@ -185,9 +185,10 @@ fn checked_parts(bytes: &[u8]) -> Result<(Vec<Head>, DotSet, usize), DecodeError
         }
         reader.bytes(head.len)?;
     }
-    match reader.is_empty() {
-        true => Ok((heads, tombstones, payloads_at)),
-        false => Err(DecodeError::NotCanonical("bytes are left over")),
+    if reader.is_empty() {
+        Ok((heads, tombstones, payloads_at))
+    } else {
+        Err(DecodeError::NotCanonical("bytes are left over"))
     }
 }
 
@@ -487,11 +488,12 @@ impl<'a> Reader<'a> {
                 previous = counter;
             }
         }
-        match heads.len() < MANY_VALUES {
-            true => Err(DecodeError::NotCanonical(
+        if heads.len() < MANY_VALUES {
+            Err(DecodeError::NotCanonical(
                 "few values in the format for many",
-            )),
-            false => Ok(heads),
+            ))
+        } else {
+            Ok(heads)
         }
     }
 

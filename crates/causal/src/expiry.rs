@@ -152,10 +152,7 @@ impl Expiry {
     /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_expiry` says whether this
     /// belongs to a sibling that stores the expiry time of a CRDT.
     pub(crate) fn value_name(&self, is_expiry: bool) -> ExpiryTime {
-        match is_expiry {
-            true => self.name,
-            false => self.time,
-        }
+        if is_expiry { self.name } else { self.time }
     }
 
     /// Whether this differs from the expiry of a value that never had an expiry time.

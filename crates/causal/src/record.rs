@@ -314,12 +314,11 @@ impl Record {
             }
             // Fast path for decoding a record: the dots arrive in ascending order.
             let is_next = known == 0 || self.live[known - 1].range.dot < dot;
-            let mine = match is_next {
-                true => None,
-                false => {
-                    let at = self.live[..known].binary_search_by_key(&dot, |s| s.range.dot);
-                    at.ok().map(|at| &mut self.live[at])
-                }
+            let mine = if is_next {
+                None
+            } else {
+                let at = self.live[..known].binary_search_by_key(&dot, |s| s.range.dot);
+                at.ok().map(|at| &mut self.live[at])
             };
             match mine {
                 Some(mine) => change.altered |= mine.merge(&sibling),

@@ -56,9 +56,10 @@ fn text(explanation: &Explanation) -> String {
         after(explanation.elapsed_us),
         explanation.partition,
         explanation.layout_version,
-        match explanation.needed.is_empty() {
-            true => "nothing".to_owned(),
-            false => explanation.needed.join(", "),
+        if explanation.needed.is_empty() {
+            "nothing".to_owned()
+        } else {
+            explanation.needed.join(", ")
         }
     )];
     let mut table = output::table(&[
@@ -108,9 +109,10 @@ fn text(explanation: &Explanation) -> String {
 }
 
 fn dots(dots: &[String]) -> String {
-    match dots.is_empty() {
-        true => "-".to_owned(),
-        false => dots.join(" "),
+    if dots.is_empty() {
+        "-".to_owned()
+    } else {
+        dots.join(" ")
     }
 }
 

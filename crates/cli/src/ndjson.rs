@@ -216,9 +216,10 @@ impl Entry {
             let what = error.to_string();
             let what = what.strip_suffix(&place).unwrap_or(&what);
             let what = format!("{what} (column {})", error.column());
-            match what.starts_with("unknown field") {
-                true => unknown(&what),
-                false => what,
+            if what.starts_with("unknown field") {
+                unknown(&what)
+            } else {
+                what
             }
         })?;
         let ReadLine {

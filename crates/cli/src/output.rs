@@ -109,11 +109,12 @@ fn escape_except<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
 /// A key or an element as a line that stands for no other text: the text itself, or a JSON string
 /// if it has unsafe characters or begins with a quotation mark.
 pub(crate) fn quoted(text: &str) -> Cow<'_, str> {
-    match text.starts_with('"') || text.contains(is_unsafe) {
-        true => escape(&serde_json::Value::from(text).to_string())
+    if text.starts_with('"') || text.contains(is_unsafe) {
+        escape(&serde_json::Value::from(text).to_string())
             .into_owned()
-            .into(),
-        false => text.into(),
+            .into()
+    } else {
+        text.into()
     }
 }
 

@@ -63,15 +63,14 @@ impl KeyArgs {
         let (result, explanation) = runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             let request = build(bucket, options, self.timeout.timeout);
-            Ok(match self.explain {
-                true => {
-                    let explained = explain(request).await;
-                    (
-                        explained.result,
-                        explained.explanation.map(Explanation::from),
-                    )
-                }
-                false => (request.await, None),
+            Ok(if self.explain {
+                let explained = explain(request).await;
+                (
+                    explained.result,
+                    explained.explanation.map(Explanation::from),
+                )
+            } else {
+                (request.await, None)
             })
         })?;
         explain::report(result, explanation, format, &self.bucket, &self.key)

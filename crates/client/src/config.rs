@@ -81,9 +81,10 @@ pub enum Pem {
 
 impl From<String> for Pem {
     fn from(text: String) -> Self {
-        match text.contains("-----BEGIN") {
-            true => Pem::Text(text),
-            false => Pem::File(text.into()),
+        if text.contains("-----BEGIN") {
+            Pem::Text(text)
+        } else {
+            Pem::File(text.into())
         }
     }
 }
@@ -257,11 +258,12 @@ impl ClientConfig {
             reason,
         };
         let mut config: ClientConfig = toml::from_str(&text).map_err(|error| {
-            invalid(match is_node_config(&text) {
-                true => "this is a node's configuration, and a client needs its own: name the \
+            invalid(if is_node_config(&text) {
+                "this is a node's configuration, and a client needs its own: name the \
                          client.toml that `quorate init` wrote"
-                    .into(),
-                false => error.to_string(),
+                    .into()
+            } else {
+                error.to_string()
             })
         })?;
         if config.endpoints.is_empty() {
@@ -284,9 +286,10 @@ impl TryFrom<&str> for ClientConfig {
 
     /// Reads the configuration file at this path.
     fn try_from(path: &str) -> Result<Self, ConfigError> {
-        match path.contains("://") {
-            true => Err(ConfigError::Url(path.to_owned())),
-            false => ClientConfig::load(path),
+        if path.contains("://") {
+            Err(ConfigError::Url(path.to_owned()))
+        } else {
+            ClientConfig::load(path)
         }
     }
 }

@@ -271,9 +271,10 @@ mod tests {
     use super::*;
 
     fn unavailable(is_node_expected: bool) -> Error {
-        let unsent = match is_node_expected {
-            true => Unsent::retryable("silent"),
-            false => Unsent::permanent("another CA"),
+        let unsent = if is_node_expected {
+            Unsent::retryable("silent")
+        } else {
+            Unsent::permanent("another CA")
         };
         Error::unreachable(vec![Unsent::permanent("a wrong address"), unsent])
     }

@@ -27,9 +27,10 @@ impl RpcKind {
     /// `None` if the request concerns no key, because such a request may take any time.
     pub(crate) fn of(request: &Request) -> Option<RpcKind> {
         request.target()?;
-        Some(match request.is_write() {
-            true => RpcKind::Write,
-            false => RpcKind::Read,
+        Some(if request.is_write() {
+            RpcKind::Write
+        } else {
+            RpcKind::Read
         })
     }
 
@@ -60,9 +61,10 @@ struct LatencyEstimate {
 impl LatencyEstimate {
     fn expected(&self, kind: RpcKind, round_trip: Duration) -> Duration {
         let (unknown, least, most) = kind.bounds();
-        match self.is_known {
-            true => (self.mean + 4 * self.deviation).clamp(least, most),
-            false => unknown + 2 * round_trip,
+        if self.is_known {
+            (self.mean + 4 * self.deviation).clamp(least, most)
+        } else {
+            unknown + 2 * round_trip
         }
     }
 

@@ -365,9 +365,10 @@ impl Link {
     pub(crate) fn status(&self) -> LinkStatus {
         let state = self.state();
         if let Some(open) = state.open.as_ref().filter(|open| open.is_open()) {
-            return match open.stats.is_unhealthy(Instant::now()) {
-                true => LinkStatus::Unresponsive,
-                false => LinkStatus::Open,
+            return if open.stats.is_unhealthy(Instant::now()) {
+                LinkStatus::Unresponsive
+            } else {
+                LinkStatus::Open
             };
         }
         match &state.failed {

@@ -295,11 +295,11 @@ impl Client {
     pub(crate) fn try_spend_retry(&self) -> bool {
         let is_allowed = self.shared.retries.try_spend();
         let metrics = &self.shared.metrics;
-        match is_allowed {
-            true => &metrics.retried,
-            false => &metrics.suppressed,
+        if is_allowed {
+            metrics.retried.increment(1);
+        } else {
+            metrics.suppressed.increment(1);
         }
-        .increment(1);
         is_allowed
     }
 }

@@ -432,9 +432,12 @@ mod tests {
         let routes = Routes::new(machines(6));
         for request in [get(), Request::Describe] {
             for contact in (1..=96).map(NodeId) {
-                let status = |node| match node == contact {
-                    true => LinkStatus::Open,
-                    false => LinkStatus::Failing,
+                let status = |node| {
+                    if node == contact {
+                        LinkStatus::Open
+                    } else {
+                        LinkStatus::Failing
+                    }
                 };
                 let all = routes.candidates(&request, &Grouping::None, "eu", Some(contact), status);
                 assert_eq!(all.iter().rposition(|node| *node == contact), Some(0));

@@ -240,9 +240,10 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
             live.push(sibling.clone());
         }
     }
-    match removed.is_empty() {
-        true => Ok(Record::new()),
-        false => Ok(Record::from_parts(live, removed)),
+    if removed.is_empty() {
+        Ok(Record::new())
+    } else {
+        Ok(Record::from_parts(live, removed))
     }
 }
 

@@ -31,9 +31,10 @@ impl KnownLayout {
             version: u64_of(&mut bytes)?,
             node: NodeId(u64_of(&mut bytes)?),
         };
-        match bytes.is_empty() {
-            true => Ok(layout),
-            false => Err(WireError::Malformed),
+        if bytes.is_empty() {
+            Ok(layout)
+        } else {
+            Err(WireError::Malformed)
         }
     }
 }

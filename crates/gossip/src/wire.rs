@@ -60,9 +60,10 @@ impl Outdated {
             return Ok(None);
         }
         let generation = u64_of(&mut packet)?;
-        match packet.is_empty() {
-            true => Ok(Some(Outdated { generation })),
-            false => Err(WireError::Malformed),
+        if packet.is_empty() {
+            Ok(Some(Outdated { generation }))
+        } else {
+            Err(WireError::Malformed)
         }
     }
 }
@@ -241,9 +242,10 @@ fn text_of(buf: &mut impl Buf, max: usize) -> Result<String, WireError> {
     let mut bytes = vec![0; length];
     buf.copy_to_slice(&mut bytes);
     let text = String::from_utf8(bytes).map_err(|_| WireError::Malformed)?;
-    match text.chars().any(|c| c.is_control() || c.is_whitespace()) {
-        true => Err(WireError::Malformed),
-        false => Ok(text),
+    if text.chars().any(|c| c.is_control() || c.is_whitespace()) {
+        Err(WireError::Malformed)
+    } else {
+        Ok(text)
     }
 }
 

@@ -111,9 +111,10 @@ impl Cluster {
     pub(crate) async fn nodes(&self) -> Option<Arc<Nodes>> {
         let mut known = self.nodes.lock().await;
         let is_recent = known.as_ref().is_some_and(|(nodes, at)| {
-            match nodes.version < self.layout_version.load(Ordering::Relaxed) {
-                true => at.elapsed() < NODES_AGE_MIN,
-                false => at.elapsed() < NODES_AGE_MAX,
+            if nodes.version < self.layout_version.load(Ordering::Relaxed) {
+                at.elapsed() < NODES_AGE_MIN
+            } else {
+                at.elapsed() < NODES_AGE_MAX
             }
         });
         if !is_recent {

@@ -169,10 +169,11 @@ impl Watcher {
         if !self.target.contains(key) {
             return;
         }
-        match self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
-            true => self.flag(key, Since::Time(now), now),
+        if self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
+            self.flag(key, Since::Time(now), now);
+        } else {
             // The reads do not keep up with new keys.
-            false => self.on_gap(now),
+            self.on_gap(now);
         }
     }
 
@@ -312,13 +313,14 @@ impl Watcher {
         if self.present > WATCH_KEYS_MAX && self.check.is_none() {
             self.check_soon(now);
         }
-        match self
+        if self
             .check
             .as_ref()
             .is_some_and(|check| check.listed > WATCH_KEYS_MAX)
         {
-            true => Err(WatchError::TooManyKeys),
-            false => Ok(()),
+            Err(WatchError::TooManyKeys)
+        } else {
+            Ok(())
         }
     }
 

@@ -105,9 +105,10 @@ impl From<Duration> for Lifetime {
 /// What is wrong with the text.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let is_digit = |byte: u8| byte.is_ascii_digit() || byte == b'.';
-    let unit = match !text.is_empty() && text.bytes().all(is_digit) {
-        true => "s",
-        false => "",
+    let unit = if !text.is_empty() && text.bytes().all(is_digit) {
+        "s"
+    } else {
+        ""
     };
     humantime::parse_duration(&format!("{text}{unit}")).map_err(|error| error.to_string())
 }

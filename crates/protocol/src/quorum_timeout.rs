@@ -77,9 +77,10 @@ impl QuorumTimeout {
     /// Why the quorum was missed.
     #[must_use]
     pub fn cause(&self) -> QuorumCause {
-        match self.timed_out {
-            true => QuorumCause::TimedOut,
-            false => self.refused_for.unwrap_or(QuorumCause::NodeLost),
+        if self.timed_out {
+            QuorumCause::TimedOut
+        } else {
+            self.refused_for.unwrap_or(QuorumCause::NodeLost)
         }
     }
 }

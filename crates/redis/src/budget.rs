@@ -89,9 +89,10 @@ impl Budget {
     /// So a replica refuses a write to several keys that it could run only in part.
     #[must_use]
     pub fn steps_spent(&self) -> usize {
-        match self.is_exceeded {
-            true => Budget::STEPS + 1,
-            false => Budget::STEPS - self.steps,
+        if self.is_exceeded {
+            Budget::STEPS + 1
+        } else {
+            Budget::STEPS - self.steps
         }
     }
 

@@ -325,9 +325,10 @@ impl Draft {
 
     /// Checks the new size of a collection, unless its limits are deferred.
     pub(crate) fn check_growth(&self, items: usize, bytes: usize) -> Result<(), Error> {
-        match self.defers_limits {
-            true => Ok(()),
-            false => self.check_size(items, bytes),
+        if self.defers_limits {
+            Ok(())
+        } else {
+            self.check_size(items, bytes)
         }
     }
 
@@ -342,9 +343,10 @@ impl Draft {
     /// Checks the new size of the value. If two regions have filled it beyond the limit, it may
     /// still change as long as it does not grow.
     pub(crate) fn check_size(&self, items: usize, bytes: usize) -> Result<(), Error> {
-        let (items_before, bytes_before) = match self.defers_limits {
-            true => self.initial_size,
-            false => (self.items(), self.bytes),
+        let (items_before, bytes_before) = if self.defers_limits {
+            self.initial_size
+        } else {
+            (self.items(), self.bytes)
         };
         check_limit("items", items, self.limits.items_max, items_before)?;
         check_limit("bytes", bytes, self.limits.bytes_max, bytes_before)

@@ -62,9 +62,10 @@ fn take_score(rest: &mut Bytes) -> Result<Score, Malformed> {
 
 /// Returns what was decoded, if nothing is left.
 fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, Malformed> {
-    match rest.is_empty() {
-        true => Ok(decoded),
-        false => Err(Malformed("bytes are left over")),
+    if rest.is_empty() {
+        Ok(decoded)
+    } else {
+        Err(Malformed("bytes are left over"))
     }
 }
 

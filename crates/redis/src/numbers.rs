@@ -31,9 +31,10 @@ pub fn double_text(number: f64) -> String {
     };
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let zeros_after = exponent + 1 - digits.bytes().filter(u8::is_ascii_digit).count() as i32;
-    match (-6..8).contains(&zeros_after) {
-        true => number.to_string(),
-        false => format!("{digits}e{exponent:+}"),
+    if (-6..8).contains(&zeros_after) {
+        number.to_string()
+    } else {
+        format!("{digits}e{exponent:+}")
     }
 }
 

@@ -202,9 +202,10 @@ impl Command {
         let (name, arguments) = argv.split_first().ok_or(Error::SYNTAX)?;
         let command = Command::named(name).ok_or_else(|| refused::error(name, arguments))?;
         let has_pairs = command.key_positions()[2] == 2;
-        match command.allows(argv.len()) && !(has_pairs && arguments.len() % 2 == 1) {
-            true => Ok(command),
-            false => Err(Error::wrong_number(command.name)),
+        if command.allows(argv.len()) && !(has_pairs && arguments.len() % 2 == 1) {
+            Ok(command)
+        } else {
+            Err(Error::wrong_number(command.name))
         }
     }
 

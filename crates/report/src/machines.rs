@@ -55,9 +55,10 @@ impl Machines {
         let mut names = Vec::new();
         for group in group_in_order(nodes.iter().copied(), |node| self.machine(node)) {
             let (machine, count) = (self.machine(group[0]), group.len());
-            match count > 1 && self.sizes.get(machine) == Some(&count) {
-                true => names.push(format!("{machine} ({count} nodes)")),
-                false => names.extend(group.into_iter().map(str::to_owned)),
+            if count > 1 && self.sizes.get(machine) == Some(&count) {
+                names.push(format!("{machine} ({count} nodes)"));
+            } else {
+                names.extend(group.into_iter().map(str::to_owned));
             }
         }
         names

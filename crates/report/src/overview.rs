@@ -160,19 +160,20 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<String> {
     };
     let left = layout.nodes().iter().filter(|spec| !is_ready(spec.id));
     let left: Vec<&str> = left.map(|spec| spec.name.as_str()).collect();
-    Some(match left.is_empty() {
-        true => format!(
+    Some(if left.is_empty() {
+        format!(
             "All nodes are ready for level {newest}, and the cluster has level {}. `quorate \
              cluster upgrade` turns on what is new. Until then, the version before can be \
              installed again.",
             layout.level()
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "An update is in progress: {} of {} nodes are ready for level {newest}, all except {}.",
             layout.nodes().len() - left.len(),
             layout.nodes().len(),
             Machines::of(layout.nodes()).names(&left).join(", ")
-        ),
+        )
     })
 }
 
@@ -182,23 +183,25 @@ fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<String> {
     let others = status.non_members.iter().filter(|node| !node.is_copy);
     let notes: Vec<String> = others.clone().map(note).collect();
     let hosts = others.filter_map(|node| Some((&*node.name, node.quic.rsplit_once(':')?.0)));
-    match Machines::of(layout.nodes()).are_shared() {
-        true => Machines::new(hosts).group(&notes),
-        false => notes,
+    if Machines::of(layout.nodes()).are_shared() {
+        Machines::new(hosts).group(&notes)
+    } else {
+        notes
     }
 }
 
 fn note(non_member: &NonMember) -> String {
     let NonMember { name, quic, .. } = non_member;
-    match non_member.has_left {
-        true => format!(
+    if non_member.has_left {
+        format!(
             "{name} runs at {quic} and has left the cluster: stop it once it holds no more hints \
              for other nodes. To use its host again, create a new node with `quorate admit`."
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "{name} runs at {quic} and is not in a layout yet. `quorate cluster plan` shows \
              whether it is staged to join. If not, run `quorate cluster join` with the JSON file \
              that `quorate admit` wrote."
-        ),
+        )
     }
 }

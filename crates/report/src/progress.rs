@@ -220,9 +220,10 @@ impl LayoutProgress {
         let waits = waits.map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
         match self.stage {
             LayoutStage::Bootstrapping => {
-                let what = match self.paused {
-                    true => "paused",
-                    false => "bootstrapping",
+                let what = if self.paused {
+                    "paused"
+                } else {
+                    "bootstrapping"
                 };
                 let left = match self.seconds_left {
                     Some(seconds) if waits.is_empty() && seconds > 1 => {

@@ -170,9 +170,10 @@ impl Reader {
 
     pub(crate) fn bytes(&mut self) -> Result<Bytes, Failure> {
         let len = self.count()?;
-        match len <= self.rest.len() {
-            true => Ok(self.rest.split_to(len)),
-            false => Err(Failure::Crashed),
+        if len <= self.rest.len() {
+            Ok(self.rest.split_to(len))
+        } else {
+            Err(Failure::Crashed)
         }
     }
 
@@ -235,9 +236,10 @@ fn error_of(text: String) -> Error {
     let code = text.split(' ').next().unwrap_or_default();
     let is_in_code = |byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
     let has_code = !code.is_empty() && code.bytes().all(is_in_code);
-    Error::from_text(match has_code {
-        true => text,
-        false => format!("ERR {text}"),
+    Error::from_text(if has_code {
+        text
+    } else {
+        format!("ERR {text}")
     })
 }
 
@@ -278,9 +280,10 @@ impl FromChild {
             kind::REPLY_TOO_LARGE => return Err(Failure::ReplyTooLarge),
             _ => return Err(Failure::Crashed),
         };
-        match reader.rest.is_empty() {
-            true => Ok(message),
-            false => Err(Failure::Crashed),
+        if reader.rest.is_empty() {
+            Ok(message)
+        } else {
+            Err(Failure::Crashed)
         }
     }
 }

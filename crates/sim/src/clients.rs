@@ -302,9 +302,10 @@ impl Client {
             (majority, majority)
         };
         let count = |count: usize| Some(Quorum::Count(count as u8)).filter(|_| !mix.is_local);
-        let primaries = match !mix.is_local && rng.random_bool(mix.primaries) {
-            true => (rng.random_range(0..=n), rng.random_range(0..=n)),
-            false => (0, 0),
+        let primaries = if !mix.is_local && rng.random_bool(mix.primaries) {
+            (rng.random_range(0..=n), rng.random_range(0..=n))
+        } else {
+            (0, 0)
         };
         let (specifies, allows) = mix.sloppiness;
         let sloppy = rng.random_bool(specifies).then(|| rng.random_bool(allows));
@@ -327,9 +328,10 @@ impl Client {
         let (mut ttl_ms, mut expire) = (None, None);
         let (kind, seen, condition, request) = if regroups {
             // Like a drop, this begins a new generation of the bucket.
-            let group_by = match id == 0 || rng.random_bool(0.8) {
-                true => GROUP_BY.to_owned(),
-                false => String::new(),
+            let group_by = if id == 0 || rng.random_bool(0.8) {
+                GROUP_BY.to_owned()
+            } else {
+                String::new()
             };
             let request = Request::Bucket(BucketRequest {
                 bucket: BUCKET.to_owned(),
@@ -347,9 +349,10 @@ impl Client {
             (Kind::Drop, None, None, request)
         } else if rng.random_bool(mix.lists) {
             let limit = rng.random_range(1..=mix.keys.len() as u32 + 1);
-            let prefix = match mix.has_groups && rng.random_bool(0.7) {
-                true => format!("key{GROUP_BY}"),
-                false => String::new(),
+            let prefix = if mix.has_groups && rng.random_bool(0.7) {
+                format!("key{GROUP_BY}")
+            } else {
+                String::new()
             };
             let reverse = id.is_multiple_of(3);
             // Some listings have two ranges, with this key between them.
@@ -403,9 +406,10 @@ impl Client {
             };
             (Kind::Get(Vec::new()), None, None, request)
         } else if rng.random_bool(mix.deletes) {
-            let seen = match rng.random_bool(mix.blind_deletes) {
-                true => None,
-                false => self.recall(&key, mix, rng),
+            let seen = if rng.random_bool(mix.blind_deletes) {
+                None
+            } else {
+                self.recall(&key, mix, rng)
             };
             let condition = self.condition(&key, mix, rng);
             // Send a delete without a context only in seeds with blind deletes. Such a delete may
@@ -425,9 +429,10 @@ impl Client {
                 (Kind::Delete, values, condition, request)
             }
         } else {
-            let seen = match rng.random_bool(mix.blind_puts) {
-                true => None,
-                false => self.recall(&key, mix, rng),
+            let seen = if rng.random_bool(mix.blind_puts) {
+                None
+            } else {
+                self.recall(&key, mix, rng)
             };
             let seen = seen.or_else(|| self.context_instead_of_session(&key));
             let keeps_all = seen.is_none() && rng.random_bool(mix.keeps);
@@ -530,9 +535,10 @@ impl Client {
             copy_lost: None,
             node,
         });
-        let request = match is_batch {
-            true => self.make_batch(options, mix, rng),
-            false => request,
+        let request = if is_batch {
+            self.make_batch(options, mix, rng)
+        } else {
+            request
         };
         let header = Header {
             timeout_ms: rng.random_range(200..TIMEOUT_MS_MAX),
@@ -551,9 +557,10 @@ impl Client {
         keys.truncate(count);
         let (mut operations, mut writes) = (Vec::new(), Vec::new());
         for (id, key) in (first.id..).zip(keys) {
-            let seen = match rng.random_bool(mix.blind_puts) {
-                true => None,
-                false => self.recall(&key, mix, rng),
+            let seen = if rng.random_bool(mix.blind_puts) {
+                None
+            } else {
+                self.recall(&key, mix, rng)
             };
             let is_delete = seen.is_some() && rng.random_bool(mix.deletes);
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
@@ -569,9 +576,10 @@ impl Client {
                 ends: None,
                 ..first.clone()
             });
-            let action = match is_delete {
-                true => Action::Delete,
-                false => Action::put(Value::new(id.to_string())),
+            let action = if is_delete {
+                Action::Delete
+            } else {
+                Action::put(Value::new(id.to_string()))
             };
             writes.push(KeyWrite {
                 context,
@@ -719,9 +727,10 @@ impl Client {
         op.outcome = match answer {
             Some(Answer::Keys(answers)) => {
                 for (write, answer) in [&op].into_iter().chain(&batch).zip(&answers) {
-                    let values = match batch.is_empty() {
-                        true => own.clone().collect(),
-                        false => vec![write.id],
+                    let values = if batch.is_empty() {
+                        own.clone().collect()
+                    } else {
+                        vec![write.id]
                     };
                     if let Some(seen) = ReadContext::after(answer, values) {
                         let is_shown = matches!(answer, KeyAnswer::Found(_));

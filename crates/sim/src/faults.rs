@@ -226,9 +226,10 @@ impl Faults {
         });
         Faults {
             loss: maybe(rng, 0.1),
-            layouts_loss: match profile.changes {
-                true => maybe(rng, 0.95),
-                false => 0.0,
+            layouts_loss: if profile.changes {
+                maybe(rng, 0.95)
+            } else {
+                0.0
             },
             duplication: maybe(rng, 0.2),
             delay_us_max: [300, 2_000, 20_000, 200_000][rng.random_range(0..4)],

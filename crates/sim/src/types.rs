@@ -250,12 +250,11 @@ pub fn judge(events: &[Event], at_rest: &BTreeMap<String, Names>, timing: Timing
                 seen,
                 jumped,
             };
-            match keeps_one(object) {
-                true => judged.one(shown, timing, &mut found),
-                false => {
-                    for name in names {
-                        judged.name(name, shown.contains_key(*name), &mut found);
-                    }
+            if keeps_one(object) {
+                judged.one(shown, timing, &mut found);
+            } else {
+                for name in names {
+                    judged.name(name, shown.contains_key(*name), &mut found);
                 }
             }
         }

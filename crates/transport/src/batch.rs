@@ -24,9 +24,10 @@ pub(crate) const BATCH_HEADER: usize = 3 * HEADER;
 /// Packs these frames, which include their lengths, into a batch.
 pub(crate) fn pack(frames: Bytes) -> [Bytes; 2] {
     let packed = block::compress(&frames);
-    let (unpacked, bytes) = match packed.len() < frames.len() {
-        true => (frames.len(), Bytes::from(packed)),
-        false => (0, frames),
+    let (unpacked, bytes) = if packed.len() < frames.len() {
+        (frames.len(), Bytes::from(packed))
+    } else {
+        (0, frames)
     };
     let mut header = BytesMut::with_capacity(BATCH_HEADER);
     for number in [0, bytes.len(), unpacked] {
@@ -62,9 +63,10 @@ pub(crate) fn unpack(bytes: BytesMut, unpacked: u32, max: u32) -> Result<Vec<Byt
     while let Some(body) = decoder.next()? {
         bodies.push(body);
     }
-    match decoder.is_at_boundary() {
-        true => Ok(bodies),
-        false => Err(Violation::Truncated),
+    if decoder.is_at_boundary() {
+        Ok(bodies)
+    } else {
+        Err(Violation::Truncated)
     }
 }
 

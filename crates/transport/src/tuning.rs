@@ -124,9 +124,10 @@ pub(crate) enum Side {
 
 impl Tuning {
     pub(crate) fn transport(&self, side: Side) -> Arc<TransportConfig> {
-        let (keep_alive, max_idle) = match self.probes_on_demand {
-            true => SLOW_TIMERS,
-            false => (self.keep_alive, self.max_idle),
+        let (keep_alive, max_idle) = if self.probes_on_demand {
+            SLOW_TIMERS
+        } else {
+            (self.keep_alive, self.max_idle)
         };
         let mut config = TransportConfig::default();
         config

@@ -317,9 +317,10 @@ impl Bounds {
         }
         for at in 0..REPLICAS {
             if world.round.is_none() && world.replicas[at].record.tombstones != 0 {
-                steps.push(match self.interleaved.rounds {
-                    true => Step::BeginRound { at },
-                    false => Step::Round { at },
+                steps.push(if self.interleaved.rounds {
+                    Step::BeginRound { at }
+                } else {
+                    Step::Round { at }
                 });
             }
             if world.purging.1 & 1 << at != 0 {

@@ -88,9 +88,10 @@ impl Replica {
     /// such a tombstone before, and may have purged it since (R14).
     #[must_use]
     pub fn ignores(&self, rules: Rules) -> Dots {
-        match rules.has(Defect::AdoptedRemovalIgnored) {
-            true => self.seen(),
-            false => self.own,
+        if rules.has(Defect::AdoptedRemovalIgnored) {
+            self.seen()
+        } else {
+            self.own
         }
     }
 
@@ -100,9 +101,10 @@ impl Replica {
         let stored = incoming.tombstones & (self.record.live | !self.ignores(rules));
         self.record.live &= !incoming.tombstones;
         self.record.tombstones |= stored;
-        let kept_out = match rules.has(Defect::NoFilter) {
-            true => 0,
-            false => self.unexplained(incoming.live),
+        let kept_out = if rules.has(Defect::NoFilter) {
+            0
+        } else {
+            self.unexplained(incoming.live)
         };
         self.record.live |= incoming.live & !kept_out & !self.record.tombstones;
         self.apply(incoming.live & !kept_out | stored);
@@ -176,9 +178,10 @@ impl Replica {
         if self.record.tombstones & dot != 0 {
             DotStatus::Removed
         } else if self.record.live & dot != 0 {
-            match self.intact() || rules.has(Defect::RecoveringHolds) {
-                true => DotStatus::Live,
-                false => DotStatus::LiveUnsure,
+            if self.intact() || rules.has(Defect::RecoveringHolds) {
+                DotStatus::Live
+            } else {
+                DotStatus::LiveUnsure
             }
         } else if !self.intact() && rules.has(Defect::RecoveringVotes) || self.intact() && covers {
             DotStatus::Missing
@@ -194,9 +197,10 @@ impl Replica {
     /// The removals among `dots` that this replica has applied.
     #[must_use]
     pub fn confirms(&self, dots: Dots, rules: Rules) -> Dots {
-        let live = match rules.has(Defect::ConfirmsUnapplied) {
-            true => 0,
-            false => self.record.live,
+        let live = if rules.has(Defect::ConfirmsUnapplied) {
+            0
+        } else {
+            self.record.live
         };
         dots & self.seen() & !live
     }

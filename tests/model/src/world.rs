@@ -316,9 +316,10 @@ impl World {
     fn merge(&mut self, at: usize, incoming: Account, rules: Rules) {
         let before = self.replicas[at].record.tombstones;
         self.replicas[at].merge(incoming, rules);
-        let heard = match rules.has(Defect::PullVoidByStoredAlone) {
-            true => self.replicas[at].record.tombstones & !before,
-            false => incoming.tombstones,
+        let heard = if rules.has(Defect::PullVoidByStoredAlone) {
+            self.replicas[at].record.tombstones & !before
+        } else {
+            incoming.tombstones
         };
         if let Some(check) = &mut self.check
             && usize::from(check.by) == at
@@ -505,9 +506,10 @@ impl World {
                     self.given_up |= check.dot;
                     self.relax_guarantees();
                 }
-                let records = match rules.has(Defect::RemovalComesAlone) {
-                    true => Account::default(),
-                    false => check.records,
+                let records = if rules.has(Defect::RemovalComesAlone) {
+                    Account::default()
+                } else {
+                    check.records
                 };
                 let tombstones = records.tombstones | check.dot;
                 let removal = Account {
@@ -560,9 +562,10 @@ impl World {
             .filter(|r| *r != collector)
             .filter(open)
             .collect();
-        match others.is_empty() {
-            true => Some(collector).filter(open).into_iter().collect(),
-            false => others,
+        if others.is_empty() {
+            Some(collector).filter(open).into_iter().collect()
+        } else {
+            others
         }
     }
 
@@ -586,9 +589,10 @@ impl World {
         round.dots &= confirmed;
         round.confirmed |= 1 << at;
         self.round = Some(round).filter(|r| r.dots != 0);
-        let needed = match rules.has(Defect::PurgeAtMajority) {
-            true => MAJORITY,
-            false => REPLICAS,
+        let needed = if rules.has(Defect::PurgeAtMajority) {
+            MAJORITY
+        } else {
+            REPLICAS
         };
         if round.dots != 0 && round.confirmed.count_ones() as usize >= needed {
             self.purging = (round.dots, 0b111);

@@ -125,9 +125,10 @@ fn watch_notices_a_value_that_came_and_went() {
             ask(&mut other, before);
             for command in ["INCR {k}:claims", "PING"] {
                 assert_eq!(ask(&mut client, "WATCH k"), "+OK");
-                match is_one_write {
-                    true => _ = pipeline(&mut other, &["MULTI", comes, goes, "EXEC"]),
-                    false => _ = [comes, goes].map(|line| ask(&mut other, line)),
+                if is_one_write {
+                    _ = pipeline(&mut other, &["MULTI", comes, goes, "EXEC"]);
+                } else {
+                    _ = [comes, goes].map(|line| ask(&mut other, line));
                 }
                 let lines = ["WATCH k", "MULTI", command, "EXEC"];
                 assert_eq!(pipeline(&mut client, &lines[1..]), "*-1", "{comes}");

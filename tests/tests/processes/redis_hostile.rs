@@ -219,18 +219,17 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
                 let command = KeyCommand::parse(format!("{name} {arguments}").trim()).unwrap();
                 let is_read = command.only_reads() && rng.random();
                 let operations = vec![Operation::Redis(command).encode(); times];
-                let request = match is_read {
-                    true => Request::Get(Get {
+                let request = if is_read {
+                    Request::Get(Get {
                         commands: Some(operations),
                         ..Get::new("redis-0", key, Options::default())
-                    }),
-                    false => {
-                        let change = Action::Change(Change {
-                            operations,
-                            ..Change::default()
-                        });
-                        Request::Write(Write::one(KeyWrite::new("redis-0", key, change)))
-                    }
+                    })
+                } else {
+                    let change = Action::Change(Change {
+                        operations,
+                        ..Change::default()
+                    });
+                    Request::Write(Write::one(KeyWrite::new("redis-0", key, change)))
                 };
                 let quic = runtime.block_on(Client::connect(config.clone())).unwrap();
                 let answer = runtime.block_on(quic.call(request, None)).unwrap();

@@ -162,9 +162,12 @@ impl List {
 }
 
 fn row(credential: &Credential, now_s: u64) -> [String; 6] {
-    let list = |items: Vec<String>, none: &str| match items.is_empty() {
-        true => none.to_owned(),
-        false => items.join(","),
+    let list = |items: Vec<String>, none: &str| {
+        if items.is_empty() {
+            none.to_owned()
+        } else {
+            items.join(",")
+        }
     };
     let Grant { roles, buckets } = &credential.grant;
     let expires = credential.expires_s.map_or("never".to_owned(), |s| {

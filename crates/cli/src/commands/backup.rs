@@ -641,9 +641,10 @@ impl Verify {
             Format::Table => {
                 let mut table = output::table(&["CLUSTER", "TIME", "KEYS", "STATE"]);
                 for backup in &backups {
-                    let state = match is_complete(backup) {
-                        true => "complete",
-                        false => "damaged",
+                    let state = if is_complete(backup) {
+                        "complete"
+                    } else {
+                        "damaged"
                     };
                     table.add_row([
                         short(backup).to_owned(),

@@ -305,16 +305,18 @@ impl ChangeOptions {
             if let Some(op_id) = self.op_id {
                 change = change.op_id(op_id).again();
             }
-            match is_shown {
-                true => change.return_body(),
-                false => change,
+            if is_shown {
+                change.return_body()
+            } else {
+                change
             }
         };
         let explain = ChangeRequest::<Changed>::explain;
         let (shown, explanation) = key.send(format, self.write, build, explain)?;
-        match is_shown {
-            true => print(format, key, shown.as_ref(), explanation.as_ref()),
-            false => Ok(()),
+        if is_shown {
+            print(format, key, shown.as_ref(), explanation.as_ref())
+        } else {
+            Ok(())
         }
     }
 }

@@ -203,9 +203,10 @@ fn show(cluster: &DevCluster, format: Format, is_discoverable: bool) -> Result<(
         }));
     }
     let has_regions = nodes.iter().any(|node| node.region != nodes[0].region);
-    let mut table = match has_regions {
-        true => output::table(&["NODE", "HTTP", "REDIS", "QUIC", "REGION"]),
-        false => output::table(&["NODE", "HTTP", "REDIS", "QUIC"]),
+    let mut table = if has_regions {
+        output::table(&["NODE", "HTTP", "REDIS", "QUIC", "REGION"])
+    } else {
+        output::table(&["NODE", "HTTP", "REDIS", "QUIC"])
     };
     for node in nodes {
         let mut row = vec![&node.name, &node.url, &node.redis, &node.quic];

@@ -64,9 +64,10 @@ impl Target {
         let build = |bucket: Bucket, options, timeout| {
             let expire = bucket.expire(key, lifetime);
             let expire = expire.options(options).timeout(timeout);
-            match only_later {
-                true => expire.only_later(),
-                false => expire,
+            if only_later {
+                expire.only_later()
+            } else {
+                expire
             }
         };
         let (is_present, explanation) =

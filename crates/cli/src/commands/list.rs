@@ -77,23 +77,20 @@ impl List {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
-            match self.values {
-                false => {
-                    let line = |key: &String| match format {
-                        Format::Table => output::quoted(key).into_owned(),
-                        Format::Json => output::escape(&json!({ "key": key }).to_string()).into(),
-                    };
-                    let keys = self.configure(bucket.keys().page_size(PAGE_KEYS));
-                    print(keys, |key| (line(&key) + "\n", key)).await
-                }
-                true => {
-                    let entries = self.configure(bucket.range(""));
-                    let line = |entry: quorate_client::Entry| {
-                        let key = entry.key.clone();
-                        (lines(&self.bucket, entry, format), key)
-                    };
-                    print(entries, line).await
-                }
+            if self.values {
+                let entries = self.configure(bucket.range(""));
+                let line = |entry: quorate_client::Entry| {
+                    let key = entry.key.clone();
+                    (lines(&self.bucket, entry, format), key)
+                };
+                print(entries, line).await
+            } else {
+                let line = |key: &String| match format {
+                    Format::Table => output::quoted(key).into_owned(),
+                    Format::Json => output::escape(&json!({ "key": key }).to_string()).into(),
+                };
+                let keys = self.configure(bucket.keys().page_size(PAGE_KEYS));
+                print(keys, |key| (line(&key) + "\n", key)).await
             }
         })
     }

@@ -188,22 +188,29 @@ impl Columns {
                 .for_each(|nodes| nodes.sort_by_key(health));
             members.sort_by_key(|nodes| health(&nodes[0]));
         }
-        let members = group_in_order(members.concat(), |node| match by_machine {
-            true => (&node.machine, node.state.word()),
-            false => (&node.name, ""),
+        let members = group_in_order(members.concat(), |node| {
+            if by_machine {
+                (&node.machine, node.state.word())
+            } else {
+                (&node.name, "")
+            }
         });
         let members = members.iter().map(|nodes| row(nodes));
         let away = away
             .into_iter()
             .map(|region| away_region_row(region, overview));
-        let non_members = group_in_order(&overview.non_members, |node| match by_machine {
-            true => (host_of(&node.quic), node.is_copy.then_some(node.id)),
-            false => (&*node.quic, Some(node.id)),
+        let non_members = group_in_order(&overview.non_members, |node| {
+            if by_machine {
+                (host_of(&node.quic), node.is_copy.then_some(node.id))
+            } else {
+                (&*node.quic, Some(node.id))
+            }
         });
         let non_members = non_members.iter().map(|nodes| non_member_row(nodes));
-        let rows: Vec<[String; HEADINGS.len()]> = match machines.are_shared() {
-            true => away.chain(members).chain(non_members).collect(),
-            false => members.chain(away).chain(non_members).collect(),
+        let rows: Vec<[String; HEADINGS.len()]> = if machines.are_shared() {
+            away.chain(members).chain(non_members).collect()
+        } else {
+            members.chain(away).chain(non_members).collect()
         };
         let column = |(at, heading): (usize, &'static str)| {
             let texts = rows.iter().map(|row| row[at].clone());
@@ -254,9 +261,12 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     let first = nodes[0];
     let told: Vec<&ReportedStatus> = nodes.iter().flat_map(|node| &node.reported).collect();
     let sum = |of: fn(&ReportedStatus) -> u64| told.iter().copied().map(of).sum::<u64>();
-    let if_told = |text: String| match told.is_empty() {
-        true => "-".to_owned(),
-        false => text,
+    let if_told = |text: String| {
+        if told.is_empty() {
+            "-".to_owned()
+        } else {
+            text
+        }
     };
     let state = match told.iter().map(|told| told.uptime_s).min() {
         Some(uptime_s) if first.reason.is_none() => {
@@ -279,9 +289,10 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
         state,
         weight.to_string(),
         format!("{:.1}%", share * 100.0),
-        if_told(match told.iter().all(|told| told.keys_counted) {
-            true => sum(|told| told.keys).to_string(),
-            false => format!("~{}", sum(|told| told.keys)),
+        if_told(if told.iter().all(|told| told.keys_counted) {
+            sum(|told| told.keys).to_string()
+        } else {
+            format!("~{}", sum(|told| told.keys))
         }),
         if_told(output::human_bytes(sum(|told| told.disk_bytes))),
         if_told(sum(|told| told.hints.iter().map(|hints| hints.count).sum()).to_string()),

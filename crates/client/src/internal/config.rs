@@ -10,16 +10,17 @@ impl ClientConfig {
     /// also remove the configured region, because the client must ask these nodes.
     #[must_use]
     pub fn with(self, endpoints: Vec<String>, region: Option<String>) -> Self {
-        match endpoints.is_empty() {
-            true => ClientConfig {
+        if endpoints.is_empty() {
+            ClientConfig {
                 region: region.or(self.region),
                 ..self
-            },
-            false => ClientConfig {
+            }
+        } else {
+            ClientConfig {
                 endpoints,
                 region,
                 ..self
-            },
+            }
         }
     }
 

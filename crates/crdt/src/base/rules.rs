@@ -104,9 +104,10 @@ pub trait Rules: Debug + Sync {
 
     /// The digest of the live dots of an encoded record. `None` if it shows no value.
     fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
-        let hidden_ms = match self.properties().is_ordered_by_time {
-            true => 0,
-            false => now_ms,
+        let hidden_ms = if self.properties().is_ordered_by_time {
+            0
+        } else {
+            now_ms
         };
         let digest = Record::digest_of(record, hidden_ms)?;
         let record = Record::decode(&Bytes::copy_from_slice(record))?;

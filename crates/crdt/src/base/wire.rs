@@ -23,9 +23,10 @@ pub(crate) fn decoded<T>(
         return Err(DecodeError::Format(found));
     }
     let value = read(&mut reader)?;
-    match reader.is_empty() {
-        true => Ok(value),
-        false => Err(DecodeError::NotCanonical("bytes are left over")),
+    if reader.is_empty() {
+        Ok(value)
+    } else {
+        Err(DecodeError::NotCanonical("bytes are left over"))
     }
 }
 

@@ -137,9 +137,10 @@ pub(crate) fn change_items(
             live.extend(entries.into_iter().map(|(sibling, _)| sibling.clone()));
             continue;
         };
-        let remembered_ms = match operations.again {
-            true => REMEMBERED_AGAIN_MS,
-            false => REMEMBERED_MS,
+        let remembered_ms = if operations.again {
+            REMEMBERED_AGAIN_MS
+        } else {
+            REMEMBERED_MS
         };
         let next = IdempotencyRecord {
             id: id.key,

@@ -166,9 +166,10 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         DEFERRED => ItemContent::Deferred(Box::new(Deferred::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
     };
-    match reader.is_empty() {
-        true => Ok(Item { place, content }),
-        false => Err(DecodeError::NotCanonical("bytes are left over")),
+    if reader.is_empty() {
+        Ok(Item { place, content })
+    } else {
+        Err(DecodeError::NotCanonical("bytes are left over"))
     }
 }
 
@@ -206,9 +207,10 @@ pub(crate) fn fields(place: &[u8]) -> Result<Vec<(Kind, &str)>, DecodeError> {
 pub(crate) fn named(place: &[u8]) -> Result<String, DecodeError> {
     let fields = fields(place)?;
     let names = fields.iter().map(|(kind, name)| format!("{name}_{kind}"));
-    Ok(match fields.is_empty() {
-        true => "the key".to_owned(),
-        false => names.collect::<Vec<_>>().join("."),
+    Ok(if fields.is_empty() {
+        "the key".to_owned()
+    } else {
+        names.collect::<Vec<_>>().join(".")
     })
 }
 

@@ -171,9 +171,10 @@ fn apply(
 ) -> Result<Change, Refusal> {
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
     let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.has_any());
-    let change = match has_expiry {
-        true => expiry::change_dated(kind, operations, context, inputs, next_dot),
-        false => change_items(kind, operations, inputs, context, inputs.limits, next_dot),
+    let change = if has_expiry {
+        expiry::change_dated(kind, operations, context, inputs, next_dot)
+    } else {
+        change_items(kind, operations, inputs, context, inputs.limits, next_dot)
     }?;
     if !inputs.was_read {
         return Ok(change.into());
@@ -181,10 +182,9 @@ fn apply(
     // The answer to the client is based on the removals that the read found. So the replicas that
     // acknowledge this write must know these removals.
     let has_removals = |record: &Record| !record.tombstones().is_empty();
-    Ok(
-        match has_removals(inputs.read) || has_removals(inputs.own) {
-            true => inputs.with_all(&change).into(),
-            false => change.into(),
-        },
-    )
+    Ok(if has_removals(inputs.read) || has_removals(inputs.own) {
+        inputs.with_all(&change).into()
+    } else {
+        change.into()
+    })
 }

@@ -294,14 +294,15 @@ impl<'a> Item<'a> {
             }
             _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
         };
-        match reader.is_empty() {
-            true => Ok(Item {
+        if reader.is_empty() {
+            Ok(Item {
                 epoch,
                 low_water_mark,
                 end_ms,
                 content,
-            }),
-            false => Err(DecodeError::NotCanonical("bytes are left over")),
+            })
+        } else {
+            Err(DecodeError::NotCanonical("bytes are left over"))
         }
     }
 }

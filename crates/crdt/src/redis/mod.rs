@@ -278,9 +278,10 @@ fn run(
     // The other replicas may delete the data of a value whose new expiry time only this one knows.
     let is_unknown = |item: &Sibling| inputs.own.find(item.range.dot).is_none();
     let lacks_data = follows_read && inputs.read.live().iter().any(is_unknown);
-    let record = match lacks_data || ((follows_read || may_be_repeated) && has_removals()) {
-        true => inputs.with_all(&change),
-        false => change,
+    let record = if lacks_data || ((follows_read || may_be_repeated) && has_removals()) {
+        inputs.with_all(&change)
+    } else {
+        change
     };
     Ok(Change {
         record,

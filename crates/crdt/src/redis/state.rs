@@ -92,9 +92,10 @@ impl<'a> State<'a> {
                 continue;
             }
             let item = Item::of(sibling)?;
-            let end_ms = match has_expiry.contains(&epoch) {
-                true => end_ms,
-                false => item.end_ms,
+            let end_ms = if has_expiry.contains(&epoch) {
+                end_ms
+            } else {
+                item.end_ms
             };
             state.low_water_mark = state.low_water_mark.max(item.low_water_mark);
             state.items.push(StoredItem {

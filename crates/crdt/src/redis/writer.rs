@@ -44,9 +44,10 @@ impl<'a, 'n> Writer<'a, 'n> {
         let is_renewed = draft.changes().is_renewed;
         // A clock may have jumped, and then the last epoch is far ahead. Its successor need not be
         // later if it removes everything.
-        let latest = match is_renewed && start_of(state.latest).is_ahead(now_ms) {
-            true => 0,
-            false => state.latest,
+        let latest = if is_renewed && start_of(state.latest).is_ahead(now_ms) {
+            0
+        } else {
+            state.latest
         };
         let next = epoch::after(latest, now_ms, inputs.random);
         let (epoch, low_water_mark) = match state.epoch_of_changes() {
@@ -78,9 +79,10 @@ impl<'a, 'n> Writer<'a, 'n> {
         if is_needless || *changes == Changes::default() {
             return Record::new();
         }
-        match changes.is_renewed {
-            true => self.write_all(),
-            false => self.write_changes(),
+        if changes.is_renewed {
+            self.write_all();
+        } else {
+            self.write_changes();
         }
         // The commands have undone their own addition. `WATCH` still needs a new dot.
         if has_added && self.live.is_empty() && self.removed.is_empty() {

@@ -217,9 +217,10 @@ impl Key {
     /// Makes a write at one replica. Returns how many bytes are hidden there afterwards.
     fn write(&mut self, at: usize, line: &str) -> usize {
         let (replica, write) = (&mut self.replicas[at], write_of(line, self.now_ms));
-        let read = match write.needs_read() {
-            true => replica.record.clone(),
-            false => Record::new(),
+        let read = if write.needs_read() {
+            replica.record.clone()
+        } else {
+            Record::new()
         };
         let change = replica.change(self.kind, &write, &read, self.now_ms);
         self.under_way.push(change.unwrap().record);

@@ -69,9 +69,10 @@ impl AnswerExtras {
         }
         let response = explain::attach(response, self.explanation.as_ref());
         let response = session::attach(response, self.seen.as_ref());
-        match self.is_degraded {
-            true => degraded::mark(response),
-            false => response,
+        if self.is_degraded {
+            degraded::mark(response)
+        } else {
+            response
         }
     }
 }
@@ -169,9 +170,10 @@ impl Gateway {
         if let Some(options) = request.options_mut().filter(|_| header.session.is_some()) {
             options.session_bytes_max = Some(session::TOKEN_BYTES_MAX);
         }
-        let for_one = match params.degraded {
-            true => degraded::for_one_replica(&request),
-            false => None,
+        let for_one = if params.degraded {
+            degraded::for_one_replica(&request)
+        } else {
+            None
         };
         let (answer, extras) = self.ask_once(header.clone(), request).await?;
         match for_one {

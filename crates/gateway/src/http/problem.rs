@@ -305,9 +305,10 @@ impl Problem {
     }
 
     fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
-        let advice = match timeout.may_have_written {
-            true => if_unknown,
-            false => "Try again, allow more time with timeout=, or ask for fewer replicas.",
+        let advice = if timeout.may_have_written {
+            if_unknown
+        } else {
+            "Try again, allow more time with timeout=, or ask for fewer replicas."
         };
         let first = match timeout.cause() {
             QuorumCause::DisksFull => " Delete something, make room, or add nodes.",

@@ -194,11 +194,10 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
 /// Logs a refused connection, with the setting that has caused it. `is_full` says whether the limit
 /// of the whole frontend was reached, and not only that of the client.
 fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bool) {
-    let why = match is_full {
-        true => "the port has too many: see http_connections_max and the limit of open files",
-        false => {
-            "one address has too many: if it is a load balancer, set http_client_percent = 100"
-        }
+    let why = if is_full {
+        "the port has too many: see http_connections_max and the limit of open files"
+    } else {
+        "one address has too many: if it is a load balancer, set http_client_percent = 100"
     };
     tracing::warn!(
         port = listener.local_addr().map_or(0, |address| address.port()),

@@ -42,9 +42,10 @@ impl ReadinessCheck {
         let ready = backend.ready();
         let since = self.unready_since.unwrap_or_else(Instant::now);
         self.unready_since = ready.is_err().then_some(since);
-        match since.elapsed() < UNREADY_TIME_MAX {
-            true => Ok(()),
-            false => ready,
+        if since.elapsed() < UNREADY_TIME_MAX {
+            Ok(())
+        } else {
+            ready
         }
     }
 }

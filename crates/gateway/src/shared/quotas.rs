@@ -92,9 +92,10 @@ impl Quotas {
             left.requests -= 1.0;
             return Ok(());
         }
-        let (setting, wait) = match bytes > requests {
-            true => ("http_bytes_per_second_max", bytes),
-            false => ("http_requests_per_second_max", requests),
+        let (setting, wait) = if bytes > requests {
+            ("http_bytes_per_second_max", bytes)
+        } else {
+            ("http_requests_per_second_max", requests)
         };
         let wait = wait.unwrap_or_default();
         Err(Exceeded { setting, wait })

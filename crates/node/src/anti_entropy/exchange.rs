@@ -282,9 +282,10 @@ impl AntiEntropy {
             }
             (Step::Tombstones, _, Some(MaintenanceReply::Tombstones(tombstones, next))) => {
                 exchange.tombstones_from = next;
-                return match tombstones.is_empty() {
-                    true => self.take_next_step(cx, exchange),
-                    false => self.merge_soon(cx, exchange, Step::CompareTombstones(tombstones)),
+                return if tombstones.is_empty() {
+                    self.take_next_step(cx, exchange)
+                } else {
+                    self.merge_soon(cx, exchange, Step::CompareTombstones(tombstones))
                 };
             }
             (
@@ -495,13 +496,12 @@ impl AntiEntropy {
             return self.end_completed(cx, &exchange);
         }
         if let Some(seen) = &exchange.seen {
-            let done = match exchange.adopts {
-                true => cx.replica.adopt(vnode, seen),
-                false => {
-                    let mut others = cx.primaries(vnode);
-                    others.retain(|node| *node != cx.config.me);
-                    cx.replica.note_equal_to(vnode, peer, seen, &others)
-                }
+            let done = if exchange.adopts {
+                cx.replica.adopt(vnode, seen)
+            } else {
+                let mut others = cx.primaries(vnode);
+                others.retain(|node| *node != cx.config.me);
+                cx.replica.note_equal_to(vnode, peer, seen, &others)
             };
             if done.is_err() {
                 return self.interrupt(cx, &exchange);

@@ -196,9 +196,12 @@ impl AntiEntropy {
     /// timeouts.
     pub(crate) fn expected_bytes(&self, sent: &[KeyRecord]) -> u64 {
         let missing = self.missing_bytes.unwrap_or(RECORD_BYTES);
-        let expected = sent.iter().map(|sent| match sent.record.is_empty() {
-            true => missing,
-            false => sent.record.len() as u64,
+        let expected = sent.iter().map(|sent| {
+            if sent.record.is_empty() {
+                missing
+            } else {
+                sent.record.len() as u64
+            }
         });
         expected.sum::<u64>().min(RETURNED_AT_ONCE as u64)
     }
@@ -553,9 +556,10 @@ impl AntiEntropy {
     /// Reserves budget for an answer of about this many bytes.
     pub(crate) fn reserve(&mut self, cx: &mut NodeContext, exchange: &mut Exchange, bytes: u64) {
         exchange.reserved = self.pay(cx, Some(exchange), bytes);
-        exchange.awaited = match exchange.copies_within_region(cx) {
-            true => exchange.reserved.max(AWAITED_MAX / PAGES_AWAITED_MAX),
-            false => exchange.reserved,
+        exchange.awaited = if exchange.copies_within_region(cx) {
+            exchange.reserved.max(AWAITED_MAX / PAGES_AWAITED_MAX)
+        } else {
+            exchange.reserved
         };
         *self.awaited.entry(exchange.peer).or_default() += exchange.awaited;
     }

@@ -80,9 +80,10 @@ impl AntiEntropy {
         let mut records = match std::mem::replace(&mut exchange.step, Step::Root) {
             Step::Merge(records) => records,
             Step::CompareTombstones(page) => {
-                match self.take_tombstones(cx, &mut exchange, page) {
-                    true => self.take_next_step(cx, exchange),
-                    false => self.interrupt(cx, &exchange),
+                if self.take_tombstones(cx, &mut exchange, page) {
+                    self.take_next_step(cx, exchange);
+                } else {
+                    self.interrupt(cx, &exchange);
                 }
                 return false;
             }

@@ -95,9 +95,10 @@ impl AntiEntropy {
         }
         for (node, mut vnodes) in due {
             let is_busy = self.roots.under_way.contains_key(&node);
-            let later = match cx.is_up(node) && !is_busy {
-                true => vnodes.split_off(vnodes.len().min(ROOTS_MAX)),
-                false => std::mem::take(&mut vnodes),
+            let later = if cx.is_up(node) && !is_busy {
+                vnodes.split_off(vnodes.len().min(ROOTS_MAX))
+            } else {
+                std::mem::take(&mut vnodes)
             };
             let later = later.into_iter().map(|vnode| (vnode, node));
             self.roots.due.extend(later);

@@ -288,9 +288,10 @@ impl Clocks {
         let expired_up_to_ms = now_ms.saturating_sub(skew_max.as_millis() as u64);
         WallClock {
             now_ms,
-            expired_up_to_ms: match 2 * self.agreeing > nodes {
-                true => expired_up_to_ms,
-                false => 0,
+            expired_up_to_ms: if 2 * self.agreeing > nodes {
+                expired_up_to_ms
+            } else {
+                0
             },
         }
     }

@@ -130,9 +130,10 @@ impl Layouts {
         }
         // The node with the older current layout has missed that a layout has retired. But it may
         // know a later layout.
-        let (ahead, behind) = match told.current.version() > mine.current.version() {
-            true => (told, mine),
-            false => (mine, told),
+        let (ahead, behind) = if told.current.version() > mine.current.version() {
+            (told, mine)
+        } else {
+            (mine, told)
         };
         let mut merged = ahead.clone();
         for change in &behind.changes {
@@ -365,9 +366,10 @@ pub(crate) fn follows(current: &Layout, proposed: &ProposedLayout) -> Result<(),
     }
     let is_next = next.version() == current.version() + 1;
     let are_gone = proposed.dead.iter().all(|n| next.node(*n).is_none());
-    match is_next && are_gone {
-        true => Ok(()),
-        false => Err(InvalidLayouts::Gap),
+    if is_next && are_gone {
+        Ok(())
+    } else {
+        Err(InvalidLayouts::Gap)
     }
 }
 

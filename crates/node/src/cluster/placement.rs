@@ -210,9 +210,10 @@ impl Placement {
             let n = replicas.len();
             let others = replicas.iter().filter(|s| s.node != me);
             let is_superseded = layout < self.of(partition).read_layout;
-            let most = match is_superseded || left_of(replicas.iter()).is_some() {
-                true => others.clone().filter(|s| !s.is_dead).count(),
-                false => others.clone().count(),
+            let most = if is_superseded || left_of(replicas.iter()).is_some() {
+                others.clone().filter(|s| !s.is_dead).count()
+            } else {
+                others.clone().count()
             };
             let heard = others.filter(|s| these.contains(&s.node)).count();
             heard >= (n - n / 2).min(most)

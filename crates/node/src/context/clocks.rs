@@ -45,9 +45,10 @@ impl NodeContext {
 
     /// The number of nodes that tell each other their time, including this one.
     fn nodes_with_clocks(&self) -> usize {
-        match self.config.maintenance {
-            true => 1 + self.peers.len(),
-            false => 1,
+        if self.config.maintenance {
+            1 + self.peers.len()
+        } else {
+            1
         }
     }
 

@@ -350,9 +350,10 @@ impl NodeContext {
         let lag = self.replica.disk_lag(self.now);
         let delay = || {
             let peer = self.peers.get(&node)?;
-            match self.monitoring.is_idle(node) && self.is_in_own_region(node) {
-                true => self.health.median_delay,
-                false => peer.health.delay,
+            if self.monitoring.is_idle(node) && self.is_in_own_region(node) {
+                self.health.median_delay
+            } else {
+                peer.health.delay
             }
         };
         lag >= LATE && delay().is_some_and(|delay| is_outlier(lag, delay) && delay < LATE)

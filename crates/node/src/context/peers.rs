@@ -118,9 +118,10 @@ impl NodeContext {
         let best = responsive.filter_map(|(_, s)| s.mean_us(now, kind)).min();
         let rank = |(node, stats): (NodeId, &PeerStats)| {
             let is_avoided = self.health.avoids(node);
-            let class = match is_avoided {
-                true => Responsiveness::Unresponsive,
-                false => stats.responsiveness(now, kind, best.unwrap_or(0), limits),
+            let class = if is_avoided {
+                Responsiveness::Unresponsive
+            } else {
+                stats.responsiveness(now, kind, best.unwrap_or(0), limits)
             };
             let mean = stats.mean_us(now, kind).unwrap_or(0);
             (is_avoided, class, stats.distance, mean, node)
@@ -194,9 +195,10 @@ impl NodeContext {
             return Ok(());
         };
         let has_room = |node: NodeId| self.is_up(node) && full(node).is_none();
-        let shortage = match sloppy {
-            true => sloppy_shortage(target, needed, has_room),
-            false => needed.shortage(|node, _| has_room(node)),
+        let shortage = if sloppy {
+            sloppy_shortage(target, needed, has_room)
+        } else {
+            needed.shortage(|node, _| has_room(node))
         };
         shortage.map_or(Ok(()), |_| Err(Refusal::DiskFull { free, needed: room }))
     }

@@ -102,13 +102,11 @@ impl NodeContext {
     ) -> Result<Option<NewExpiry>, Refusal> {
         // Operations on a CRDT change a part of it. So only the first one begins a new
         // value, and each put does.
-        let default = target
-            .policy
-            .ttl_ms
-            .map(match target.policy.values.has_items {
-                true => Lifetime::MsIfNew,
-                false => Lifetime::Ms,
-            });
+        let default = target.policy.ttl_ms.map(if target.policy.values.has_items {
+            Lifetime::MsIfNew
+        } else {
+            Lifetime::Ms
+        });
         let lifetime = lifetime.or(default);
         let rule = match lifetime {
             Some(Lifetime::MsIfNew(_)) => ExpiryRule::IfNew,

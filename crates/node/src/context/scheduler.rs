@@ -266,10 +266,10 @@ impl Scheduler {
         self.steps += 1;
         let state = &mut self.classes[class as usize];
         let elapsed = now.since(std::mem::replace(&mut state.last_step_at, now));
-        state.backlog = match now < self.idle_at && now.since(state.floor.ready_at) <= FLOOR_CREDIT
-        {
-            true => (state.backlog + elapsed).min(FLOOR_RAMP),
-            false => state.backlog.saturating_sub(elapsed),
+        state.backlog = if now < self.idle_at && now.since(state.floor.ready_at) <= FLOOR_CREDIT {
+            (state.backlog + elapsed).min(FLOOR_RAMP)
+        } else {
+            state.backlog.saturating_sub(elapsed)
         };
         let (lowest, highest) = floors(class);
         let rise = (state.backlog * (highest - lowest)).as_secs() / FLOOR_RAMP.as_secs();

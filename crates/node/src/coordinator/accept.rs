@@ -78,9 +78,10 @@ impl Coordinator {
         } else {
             self.requests.len() >= limits.requests_max || self.is_out_of_memory(cx)
         };
-        match is_overloaded {
-            true => Err(Refusal::Overloaded),
-            false => Ok(timeout),
+        if is_overloaded {
+            Err(Refusal::Overloaded)
+        } else {
+            Ok(timeout)
         }
     }
 
@@ -236,12 +237,13 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
             // Leave room in the record for concurrent writes, because the whole record must fit
             // into one message.
             let (size, limit) = (action.bytes(), limits.siblings_bytes_max);
-            match values.len() > 1 && size > limit {
-                true => Err(Refusal::SiblingsTooLarge {
+            if values.len() > 1 && size > limit {
+                Err(Refusal::SiblingsTooLarge {
                     size: size as u64,
                     limit: limit as u64,
-                }),
-                false => Ok(()),
+                })
+            } else {
+                Ok(())
             }
         }
         // The encoding of a restored Redis value is larger than the value. So the replica checks
@@ -258,12 +260,13 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
 
 /// Checks the size of a value, or of the operations on one.
 pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Refusal> {
-    match bytes > limits.value_bytes_max {
-        true => Err(Refusal::TooLarge {
+    if bytes > limits.value_bytes_max {
+        Err(Refusal::TooLarge {
             size: bytes as u64,
             limit: limits.value_bytes_max as u64,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

@@ -161,9 +161,10 @@ impl Coordinator {
             return KeyAnswer::Replies(made.replies.clone());
         }
         let written = || KeyAnswer::Written {
-            context: match made.stored.is_empty() {
-                true => Bytes::new(),
-                false => self.seal(cx, &key.target, &made.stored),
+            context: if made.stored.is_empty() {
+                Bytes::new()
+            } else {
+                self.seal(cx, &key.target, &made.stored)
             },
         };
         let Some(record) = made.record.as_ref().filter(|_| !key.is_delete) else {

@@ -116,9 +116,10 @@ impl ExplainLog {
                 }
             }
             ReplicaReply::Record(bytes) | ReplicaReply::Incomplete { record: bytes, .. } => {
-                let record = match bytes.is_empty() {
-                    true => Some(Record::new()),
-                    false => Record::decode(bytes).ok(),
+                let record = if bytes.is_empty() {
+                    Some(Record::new())
+                } else {
+                    Record::decode(bytes).ok()
                 };
                 let Some(record) = record else {
                     return self.note(now, from, "refused: its record cannot be decoded");

@@ -147,9 +147,10 @@ impl Ownerships {
             (_, None) => return,
         };
         let ownership = self.all.get_mut(&id).expect("the request has begun");
-        match is_waiting {
-            true => _ = ownership.waiting.remove(&request),
-            false => ownership.running -= 1,
+        if is_waiting {
+            ownership.waiting.remove(&request);
+        } else {
+            ownership.running -= 1;
         }
         if !ownership.askers.is_empty() {
             self.due.insert(id);

@@ -118,9 +118,10 @@ impl Coordinator {
         write.mark_asked(me);
         for replica in replicas.iter().filter(|s| s.node != me) {
             let is_awaited = write.terms.needs_answer_of(replica.node);
-            match is_awaited {
-                true => write.mark_asked(replica.node),
-                false => write.mark_asked_quietly(replica.node),
+            if is_awaited {
+                write.mark_asked(replica.node);
+            } else {
+                write.mark_asked_quietly(replica.node);
             }
             if let Some(relay) = write.relay_of(replica.node) {
                 if let Some((log, delta)) = &mut log {
@@ -145,9 +146,10 @@ impl Coordinator {
                 let header = Header {
                     layout_version: cx.layouts.version(),
                     // A copy for which the write does not wait has no deadline.
-                    timeout_ms: match is_awaited {
-                        true => remaining_ms(now, deadline),
-                        false => 0,
+                    timeout_ms: if is_awaited {
+                        remaining_ms(now, deadline)
+                    } else {
+                        0
                     },
                     // The ids of a trace are long. So a copy for which the write does not wait
                     // carries them only if the trace is sampled.
@@ -427,8 +429,9 @@ impl Coordinator {
 
 /// Decodes the record in a replica's reply. No bytes mean an empty record.
 pub(crate) fn decode_reply(bytes: &Bytes) -> Result<Record, DecodeError> {
-    match bytes.is_empty() {
-        true => Ok(Record::new()),
-        false => Record::decode(bytes),
+    if bytes.is_empty() {
+        Ok(Record::new())
+    } else {
+        Record::decode(bytes)
     }
 }

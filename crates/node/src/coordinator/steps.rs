@@ -125,9 +125,10 @@ impl Coordinator {
                 digest_only: ask.digest_only,
                 strict,
                 hinted: ask.in_place_of.is_some(),
-                known_dots: match known_dots.is_empty() {
-                    true => Bytes::new(),
-                    false => known_dots.encode(),
+                known_dots: if known_dots.is_empty() {
+                    Bytes::new()
+                } else {
+                    known_dots.encode()
                 },
             });
             let message_id = match ask.repeats {
@@ -263,9 +264,10 @@ impl Coordinator {
         let waits_for_own_copy = shows_values && write.stores_copy && !write.has_acknowledged(me);
         let mut targets = write.keys.iter().map(|key| &key.target);
         let is_dropped = targets.any(|t| cx.buckets.reject_stale(t.id, t.vnode.set).is_some());
-        let state = match write.is_local_read && write.has_acknowledged(me) {
-            true => QuorumState::Reached,
-            false => write.quorum_state(),
+        let state = if write.is_local_read && write.has_acknowledged(me) {
+            QuorumState::Reached
+        } else {
+            write.quorum_state()
         };
         let answer = match (state, write.is_written()) {
             (QuorumState::Unreachable, _) => {

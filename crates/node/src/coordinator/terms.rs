@@ -162,9 +162,10 @@ impl<'a> Terms<'a> {
         let asked = all.into_iter().filter(|(applies, ..)| *applies);
         asked
             .filter_map(|(_, writes, name, asked, default)| {
-                let needed = match writes {
-                    true => self.writing(name, asked, default, true).ok()?,
-                    false => self.reading(name, asked, default, true).ok()?,
+                let needed = if writes {
+                    self.writing(name, asked, default, true).ok()?
+                } else {
+                    self.reading(name, asked, default, true).ok()?
                 };
                 let replicas = self.placement.readers_with_dead(self.partition);
                 needed.words(name, quorum(replicas, asked, default), replicas)

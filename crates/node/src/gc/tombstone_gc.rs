@@ -119,9 +119,10 @@ pub(crate) struct TombstoneGc {
 impl Worker for TombstoneGc {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let next = cx.scheduler.rate_limited_until(WorkClass::TombstoneGc);
-        let at = match cx.replica.vnodes_with_tombstones().len() == self.passes.len() {
-            true => next.max(self.due),
-            false => next,
+        let at = if cx.replica.vnodes_with_tombstones().len() == self.passes.len() {
+            next.max(self.due)
+        } else {
+            next
         };
         // The steps of many deferred rounds would end after their timeouts.
         let rounds_max = if cx.scheduler.defers(cx.now) {
@@ -433,9 +434,10 @@ impl TombstoneGc {
 
 /// How often a replica syncs at most to confirm such requests.
 pub(crate) fn sync_period(asked: &VnodeTombstones) -> Duration {
-    match asked.keys.iter().all(|entry| entry.expired) {
-        true => EXPIRED_SYNC_PERIOD,
-        false => SYNC_PERIOD,
+    if asked.keys.iter().all(|entry| entry.expired) {
+        EXPIRED_SYNC_PERIOD
+    } else {
+        SYNC_PERIOD
     }
 }
 

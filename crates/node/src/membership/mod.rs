@@ -213,12 +213,11 @@ impl Membership {
             .filter(|n| !self.tables_compared.contains(n))
             .collect();
         for node in missing {
-            match self.fenced.contains(&node) {
-                true => {
-                    let id = cx.request_bucket_table(node);
-                    self.table_requests.insert(id, node);
-                }
-                false => cx.tell_layouts(node),
+            if self.fenced.contains(&node) {
+                let id = cx.request_bucket_table(node);
+                self.table_requests.insert(id, node);
+            } else {
+                cx.tell_layouts(node);
             }
         }
         if cx

@@ -479,9 +479,12 @@ impl Membership {
             return;
         };
         let asks_all = matches!(asked, LayoutRequest::Prepare(..));
-        let Some(asked_of) = self.proposer(id).map(|c| match asks_all {
-            true => &c.acceptors | &c.witnesses,
-            false => c.acceptors.clone(),
+        let Some(asked_of) = self.proposer(id).map(|c| {
+            if asks_all {
+                &c.acceptors | &c.witnesses
+            } else {
+                c.acceptors.clone()
+            }
         }) else {
             return;
         };
@@ -662,9 +665,10 @@ impl Membership {
         let done: Vec<(RequestId, Answer)> = proposals
             .filter_map(|(id, proposer)| {
                 let version = proposer.wanted.layout.version();
-                match proposer.chosen.filter(|_| version <= known)? {
-                    true => Some((*id, Answer::Applied(version))),
-                    false => Some((*id, overtaken(version))),
+                if proposer.chosen.filter(|_| version <= known)? {
+                    Some((*id, Answer::Applied(version)))
+                } else {
+                    Some((*id, overtaken(version)))
                 }
             })
             .collect();

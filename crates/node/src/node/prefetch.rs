@@ -81,9 +81,10 @@ impl Node {
         match request {
             ReplicaRequest::Read(read) => self.cx.wait_for_rows(1, || {
                 let keys = [(read.bucket, &read.key[..])];
-                match read.hinted {
-                    true => hint_rows(&replica.hint_targets(), read.vnode, keys),
-                    false => replica.rows_of(read.vnode, keys),
+                if read.hinted {
+                    hint_rows(&replica.hint_targets(), read.vnode, keys)
+                } else {
+                    replica.rows_of(read.vnode, keys)
                 }
             }),
             ReplicaRequest::Merge(merge) => self.cx.wait_for_rows(merge.changes.len(), || {

@@ -36,9 +36,10 @@ impl Node {
             self.cx.scheduler.pause(class, now.after(DISK_PAUSE));
             return self.cx.jobs.queue.push_back(queued);
         }
-        let priority = match queued.job.is_maintenance() {
-            true => Priority::Background,
-            false => Priority::Request,
+        let priority = if queued.job.is_maintenance() {
+            Priority::Background
+        } else {
+            Priority::Request
         };
         let wanted = || self.wanted_by_job(&mut queued.job);
         if !queued

@@ -86,9 +86,12 @@ impl Repair {
             }
             // Count this replica as one that has the value but is not intact. Its own record cannot
             // be read, but a hint contains the value.
-            let status = |node: &NodeId| match *node == me {
-                true => Some(DotStatus::LiveUnsure),
-                false => self.votes.get(node).map(|vote| vote.statuses[at]),
+            let status = |node: &NodeId| {
+                if *node == me {
+                    Some(DotStatus::LiveUnsure)
+                } else {
+                    self.votes.get(node).map(|vote| vote.statuses[at])
+                }
             };
             match check_outcome(&replicas.iter().map(status).collect::<Vec<_>>()) {
                 CheckOutcome::Alive => live.push(value.clone()),

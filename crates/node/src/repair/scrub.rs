@@ -283,9 +283,10 @@ impl Pass {
         let (mut rows, rows_max) = (Vec::new(), units.div_ceil(SEEK_UNITS));
         let visited = leaves::visit(cx.replica.storage(), &bounds, |row, _| {
             rows.push(Bytes::copy_from_slice(row));
-            match rows.len() < rows_max {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            if rows.len() < rows_max {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             }
         });
         let mut bytes = 0;

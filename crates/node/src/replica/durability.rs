@@ -250,9 +250,10 @@ impl<W> Replica<W> {
     /// the memory of a node with a slow disk would grow without limit, because clients and other
     /// nodes need not wait for it.
     pub(crate) fn check_backlog(&self) -> Result<(), Refusal> {
-        match self.commits.backlog_bytes < self.commits.backlog_bytes_max {
-            true => Ok(()),
-            false => Err(Refusal::Overloaded),
+        if self.commits.backlog_bytes < self.commits.backlog_bytes_max {
+            Ok(())
+        } else {
+            Err(Refusal::Overloaded)
         }
     }
 
@@ -461,9 +462,10 @@ impl<W> Replica<W> {
 }
 
 pub(crate) fn level_of(durable: bool) -> DurabilityLevel {
-    match durable {
-        true => DurabilityLevel::Synced,
-        false => DurabilityLevel::Written,
+    if durable {
+        DurabilityLevel::Synced
+    } else {
+        DurabilityLevel::Written
     }
 }
 

@@ -311,9 +311,10 @@ impl Session {
             ms: self.latest_ms,
             tick: 0,
         };
-        match latest.is_ahead(now_ms) {
-            true => 0,
-            false => self.latest_ms + 1,
+        if latest.is_ahead(now_ms) {
+            0
+        } else {
+            self.latest_ms + 1
         }
     }
 

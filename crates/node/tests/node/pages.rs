@@ -77,9 +77,10 @@ fn read_during_batches(
     let first = [has("ada/1", "a"), has("ada/2", "a")];
     let second = [has("ada/1", "b"), has("ada/3", "b"), !has("ada/4", "old")];
     let is_torn = |seen: &[bool]| seen.iter().any(|part| *part != seen[0]);
-    match is_torn(&first) || is_torn(&second) {
-        true => Err(format!("{page:?}\n{}", c.log)),
-        false => Ok(()),
+    if is_torn(&first) || is_torn(&second) {
+        Err(format!("{page:?}\n{}", c.log))
+    } else {
+        Ok(())
     }
 }
 

@@ -42,9 +42,10 @@ impl Store {
                     return answer;
                 };
                 let seen = number.map_or(Bytes::new(), |n| n.to_be_bytes().to_vec().into());
-                match number.is_some() && sessions.iter().any(|session| *session > seen) {
-                    true => Answer::Refused(Refusal::SessionNotSatisfied),
-                    false => Answer::InSession(InSession::new(&answer, seen)),
+                if number.is_some() && sessions.iter().any(|session| *session > seen) {
+                    Answer::Refused(Refusal::SessionNotSatisfied)
+                } else {
+                    Answer::InSession(InSession::new(&answer, seen))
                 }
             }
             Request::List(list) => {

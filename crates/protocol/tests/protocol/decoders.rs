@@ -237,9 +237,10 @@ fn gossip() {
             let mut out = Vec::new();
             member.handle(now, Input::Contacts([other].into()), &mut out);
             for (to, packet) in std::mem::take(&mut waiting) {
-                match to == at {
-                    true => member.handle(now, Input::Packet(other, &packet), &mut out),
-                    false => waiting.push((to, packet)),
+                if to == at {
+                    member.handle(now, Input::Packet(other, &packet), &mut out);
+                } else {
+                    waiting.push((to, packet));
                 }
             }
             member.handle(now, Input::Wake, &mut out);

@@ -146,9 +146,10 @@ fn text(text: &Bytes) -> Reply {
 }
 
 fn hsetnx(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    match fields_of(draft)?.contains_key(arguments.clone().bytes()?) {
-        true => Ok(Reply::Int(0)),
-        false => assign(draft, &arguments).map(Reply::count),
+    if fields_of(draft)?.contains_key(arguments.clone().bytes()?) {
+        Ok(Reply::Int(0))
+    } else {
+        assign(draft, &arguments).map(Reply::count)
     }
 }
 

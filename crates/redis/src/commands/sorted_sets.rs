@@ -115,9 +115,10 @@ fn zrank(
     } else {
         lower
     });
-    Ok(match has_score {
-        true => Reply::Array(vec![rank, double(score)]),
-        false => rank,
+    Ok(if has_score {
+        Reply::Array(vec![rank, double(score)])
+    } else {
+        rank
     })
 }
 
@@ -271,9 +272,10 @@ impl AddOptions {
         if self.nx {
             return Ok(None);
         }
-        let new = match self.incr {
-            true => Score::new(before.get() + given.get()),
-            false => Some(given),
+        let new = if self.incr {
+            Score::new(before.get() + given.get())
+        } else {
+            Some(given)
         };
         let new = new.ok_or(Error::invalid("resulting score is not a number (NaN)"))?;
         Ok(((!self.gt || new > before) && (!self.lt || new < before)).then_some(new))

@@ -86,9 +86,10 @@ fn getrange(
     let position = |at: i64| if at < 0 { (at + len).max(0) } else { at };
     let is_reversed = from < 0 && to < 0 && from > to;
     let (from, to) = (position(from), position(to).min(len - 1));
-    let part = match is_reversed || from > to {
-        true => Bytes::new(),
-        false => text.slice(from as usize..=to as usize),
+    let part = if is_reversed || from > to {
+        Bytes::new()
+    } else {
+        text.slice(from as usize..=to as usize)
     };
     Reply::part(Some(&part), budget)
 }

@@ -97,9 +97,10 @@ impl Interpreter {
         let (keys, arguments) = (self.list(keys)?, self.list(arguments)?);
         let (value, is_resp3, is_out_of_memory): (Value, bool, bool) =
             self.run.call((script, digest, keys, arguments))?;
-        match is_out_of_memory {
-            true => Err(Failure::Memory),
-            false => convert::reply_frame(&value, is_resp3, self.limits.reply),
+        if is_out_of_memory {
+            Err(Failure::Memory)
+        } else {
+            convert::reply_frame(&value, is_resp3, self.limits.reply)
         }
     }
 
@@ -113,9 +114,10 @@ impl Interpreter {
 
     /// Frees what the last script has left, if it is much.
     pub(super) fn tidy(&mut self) -> Result<(), Failure> {
-        match self.lua.used_memory() > self.live_bytes + GARBAGE_BYTES_MAX {
-            true => self.collect(),
-            false => Ok(()),
+        if self.lua.used_memory() > self.live_bytes + GARBAGE_BYTES_MAX {
+            self.collect()
+        } else {
+            Ok(())
         }
     }
 

@@ -260,9 +260,10 @@ impl fmt::Display for Checked {
         };
         writeln!(f, "  network      {network}")?;
         let scheme = if self.tls.is_some() { "HTTPS" } else { "HTTP" };
-        let clients = match config.frontends.access.requires_token {
-            true => "clients need a token",
-            false => "clients need no token",
+        let clients = if config.frontends.access.requires_token {
+            "clients need a token"
+        } else {
+            "clients need no token"
         };
         let listen = config.frontends.listen;
         writeln!(f, "  {scheme:<12} listens on {listen} (TCP); {clients}")?;
@@ -272,9 +273,10 @@ impl fmt::Display for Checked {
             "  metrics      and the routes of administrators are at {admin} (TCP)"
         )?;
         if let Some(redis) = config.frontends.redis_listen {
-            let tls = match self.tls.is_some() && !redis.ip().is_loopback() {
-                true => "with TLS",
-                false => "without TLS",
+            let tls = if self.tls.is_some() && !redis.ip().is_loopback() {
+                "with TLS"
+            } else {
+                "without TLS"
             };
             writeln!(
                 f,

@@ -122,9 +122,10 @@ pub(super) fn public_address(setting: &Setting) -> Result<String, String> {
 pub(super) fn host_name(setting: &Setting) -> Result<String, String> {
     let (host, fix) = (&setting.text, "leave out the scheme and the port");
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    match !host.is_empty() && host.chars().all(is_allowed) {
-        true => text(setting),
-        false => Err(format!("'{host}' is not a host name: {fix}")),
+    if !host.is_empty() && host.chars().all(is_allowed) {
+        text(setting)
+    } else {
+        Err(format!("'{host}' is not a host name: {fix}"))
     }
 }
 
@@ -147,9 +148,10 @@ pub(super) fn collector(setting: &Setting) -> Result<String, String> {
                http://127.0.0.1:4318. Nodes do not send it over HTTPS. If the traces must leave \
                this machine encrypted, run an OpenTelemetry Collector here that forwards them";
     let url = setting.text.parse::<ureq::http::Uri>();
-    match url.is_ok_and(|url| url.scheme_str() == Some("http") && url.query().is_none()) {
-        true => Ok(setting.text.trim_end_matches('/').to_owned()),
-        false => Err(fix.to_owned()),
+    if url.is_ok_and(|url| url.scheme_str() == Some("http") && url.query().is_none()) {
+        Ok(setting.text.trim_end_matches('/').to_owned())
+    } else {
+        Err(fix.to_owned())
     }
 }
 

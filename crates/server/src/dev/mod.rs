@@ -351,9 +351,10 @@ fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
     let overlaps = |redis: u16| http != 0 && redis != 0 && http.abs_diff(redis) < nodes;
     let redis = options.redis_port.unwrap_or_else(|| {
         let mut all = (REDIS_PORT..=u16::MAX).take(nodes.into());
-        match http != 0 && !overlaps(REDIS_PORT) && all.all(is_free) {
-            true => REDIS_PORT,
-            false => 0,
+        if http != 0 && !overlaps(REDIS_PORT) && all.all(is_free) {
+            REDIS_PORT
+        } else {
+            0
         }
     });
     let last = |port: u16| {

@@ -18,8 +18,9 @@ pub fn is_loopback(address: &str) -> bool {
 /// IPv6.
 pub(crate) fn bindable(address: SocketAddr) -> SocketAddr {
     let any = Ipv6Addr::UNSPECIFIED;
-    match address.ip() == any && UdpSocket::bind((any, 0)).is_err() {
-        true => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()),
-        false => address,
+    if address.ip() == any && UdpSocket::bind((any, 0)).is_err() {
+        SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port())
+    } else {
+        address
     }
 }

@@ -165,11 +165,14 @@ impl Access {
     /// Checks whether the client whose certificate has this name may exchange messages about the
     /// node's own certificate.
     pub(crate) fn check_operator(&self, name: &str) -> Result<(), Refusal> {
-        self.check_certificate(name, |credential| match credential.is_operator() {
-            true => Ok(()),
-            false => Err(Refusal::NotAllowed(format!(
-                "the certificate '{name}' does not have the role 'operator'"
-            ))),
+        self.check_certificate(name, |credential| {
+            if credential.is_operator() {
+                Ok(())
+            } else {
+                Err(Refusal::NotAllowed(format!(
+                    "the certificate '{name}' does not have the role 'operator'"
+                )))
+            }
         })
     }
 

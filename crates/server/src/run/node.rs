@@ -302,12 +302,11 @@ fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> b
     use StartError::{Internal, Open, OpenFiles, Quic, Tcp};
     // For example, a port is occupied.
     let is_of_process = matches!(error, Quic(_) | Tcp { .. } | Internal(_));
-    match is_first {
-        true => {
-            let is_in_use = matches!(error, Open(OpenError::InUse { .. }) | OpenFiles { .. });
-            has_neighbours && !is_of_process && !is_in_use
-        }
-        false => has_neighbours || is_of_process || rocks::is_transient(&error.to_string()),
+    if is_first {
+        let is_in_use = matches!(error, Open(OpenError::InUse { .. }) | OpenFiles { .. });
+        has_neighbours && !is_of_process && !is_in_use
+    } else {
+        has_neighbours || is_of_process || rocks::is_transient(&error.to_string())
     }
 }
 

@@ -208,13 +208,14 @@ impl Backend for RemoteCluster {
             return Err("closing".to_owned());
         }
         self.readiness.get()?;
-        match self.requires_token && !self.access.is_loaded() {
-            true => Err(
+        if self.requires_token && !self.access.is_loaded() {
+            Err(
                 "the gateway has not read the cluster's credentials yet: if this lasts, check that \
                  its certificate has the role 'metrics'"
                     .to_owned(),
-            ),
-            false => Ok(()),
+            )
+        } else {
+            Ok(())
         }
     }
 

@@ -244,9 +244,10 @@ pub(crate) fn write_client(
     issued.save(&own.join("client.pem"), &own.join("client.key"))?;
     // Other machines cannot reach the HTTP addresses in the layout.
     let nodes = layout.nodes();
-    let urls: Vec<String> = match nodes.iter().all(|node| is_loopback(&node.quic)) {
-        true => nodes.iter().map(|n| format!("http://{}", n.http)).collect(),
-        false => Vec::new(),
+    let urls: Vec<String> = if nodes.iter().all(|node| is_loopback(&node.quic)) {
+        nodes.iter().map(|n| format!("http://{}", n.http)).collect()
+    } else {
+        Vec::new()
     };
     let text = client_toml(layout, None, &urls);
     write(&dir.join("client.toml"), &text, 0o644)

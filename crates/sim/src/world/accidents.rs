@@ -171,21 +171,28 @@ impl World {
                 self.plan(while_us, Happening::Start(victim));
                 "empty disk"
             }
-            Accident::Rollback => match self.roll_back(victim) {
-                true => "rollback",
-                false => "copy of a disk",
-            },
-            Accident::Corruption if self.rng.random_bool(0.3) => match self.corrupt_entry(victim) {
-                true => "corrupt entry of a tree",
-                false => "nothing to lose",
-            },
-            Accident::Corruption if self.rng.random_bool(0.3) => match self.corrupt_clock(victim) {
-                true => {
+            Accident::Rollback => {
+                if self.roll_back(victim) {
+                    "rollback"
+                } else {
+                    "copy of a disk"
+                }
+            }
+            Accident::Corruption if self.rng.random_bool(0.3) => {
+                if self.corrupt_entry(victim) {
+                    "corrupt entry of a tree"
+                } else {
+                    "nothing to lose"
+                }
+            }
+            Accident::Corruption if self.rng.random_bool(0.3) => {
+                if self.corrupt_clock(victim) {
                     self.plan(while_us, Happening::Start(victim));
                     "corrupt clock"
+                } else {
+                    "nothing to lose"
                 }
-                false => "nothing to lose",
-            },
+            }
             Accident::Corruption if self.corrupt_hint(victim) => "corrupt hint",
             Accident::RecordLoss | Accident::Corruption => {
                 match self.corrupt_or_lose_record(victim, accident) {

@@ -160,9 +160,10 @@ impl World {
                     .or_insert_with(|| layout.clone());
             }
         }
-        match all.is_empty() {
-            true => vec![self.settled_layout.clone()],
-            false => all.into_values().collect(),
+        if all.is_empty() {
+            vec![self.settled_layout.clone()]
+        } else {
+            all.into_values().collect()
         }
     }
 

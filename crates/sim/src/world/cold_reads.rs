@@ -40,9 +40,10 @@ impl ColdReads {
         rng.random_bool(0.3).then(|| ColdReads {
             read_us_max: [200, 2_000, 20_000][rng.random_range(0..3)],
             eviction: [0.02, 0.2][rng.random_range(0..2)],
-            hang: match profile.faults {
-                true => [0.0, 0.0005][rng.random_range(0..2)],
-                false => 0.0,
+            hang: if profile.faults {
+                [0.0, 0.0005][rng.random_range(0..2)]
+            } else {
+                0.0
             },
             hanging_node: has_no_faults.then(|| rng.random_range(0..profile.nodes.0)),
             hangs_until: BTreeMap::new(),

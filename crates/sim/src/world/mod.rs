@@ -375,9 +375,10 @@ impl World {
         };
         let nodes = nodes + profile.spares;
         // This is slow in most seeds, so that much happens while a layout changes.
-        let bootstrap_bytes_per_second = match profile.changes {
-            true => [300, 1_000, 5_000, 1 << 30][rng.random_range(0..4)],
-            false => 1 << 30,
+        let bootstrap_bytes_per_second = if profile.changes {
+            [300, 1_000, 5_000, 1 << 30][rng.random_range(0..4)]
+        } else {
+            1 << 30
         };
         let loses = |accident: &Accident| {
             use Accident::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
@@ -388,9 +389,10 @@ impl World {
         };
         let may_declare_dead =
             profile.changes && !profile.restarts && !faults.accidents.iter().any(loses);
-        let change_gap_us = match profile.changes {
-            true => rng.random_range(1_000_000..10_000_000),
-            false => 0,
+        let change_gap_us = if profile.changes {
+            rng.random_range(1_000_000..10_000_000)
+        } else {
+            0
         };
         let mut world = World {
             now: 0,
@@ -455,9 +457,10 @@ impl World {
             forwarded_writes: BTreeMap::new(),
             most_read: (0, 0, 0),
             cold_reads,
-            ttl_skew_us: match expiring::is_long(seed) {
-                true => expiring::LONG_US,
-                false => SKEW_US,
+            ttl_skew_us: if expiring::is_long(seed) {
+                expiring::LONG_US
+            } else {
+                SKEW_US
             },
             rng,
         };
@@ -721,9 +724,10 @@ impl World {
                     // Wake the node only if it still wants to be woken now. It may have changed
                     // that time since.
                     let wake_at = slot.node.as_ref().and_then(Node::wake_at);
-                    match wake_at.is_some_and(|at| at.0 <= self.now) {
-                        true => self.input(node, Input::Wake),
-                        false => self.after_input(node),
+                    if wake_at.is_some_and(|at| at.0 <= self.now) {
+                        self.input(node, Input::Wake);
+                    } else {
+                        self.after_input(node);
                     }
                 }
             }

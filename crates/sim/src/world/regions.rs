@@ -26,9 +26,10 @@ pub(super) fn draw_machines(seed: u64, profile: &Profile, nodes: usize) -> usize
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
     rng.set_stream(2);
     let most = (nodes + profile.spares).div_ceil(profile.regions);
-    match rng.random_bool(0.5) {
-        true => most,
-        false => rng.random_range(usize::from(profile.copies)..=most),
+    if rng.random_bool(0.5) {
+        most
+    } else {
+        rng.random_range(usize::from(profile.copies)..=most)
     }
 }
 
@@ -74,9 +75,10 @@ impl World {
 
     /// The additional latency of a message if the nodes are in different regions.
     pub(super) fn distance_us(&self, from: usize, to: usize) -> u64 {
-        match self.is_far(from, to) {
-            true => self.faults.region_delay_us,
-            false => 0,
+        if self.is_far(from, to) {
+            self.faults.region_delay_us
+        } else {
+            0
         }
     }
 

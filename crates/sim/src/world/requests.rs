@@ -46,9 +46,10 @@ fn leaves_a_value(change: &Change) -> bool {
 /// maps end with their kind. The bucket of the collections has the kind `redis`.
 fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
     let mut kinds = BucketKind::ALL.into_iter().filter(|kind| kind.is_crdt());
-    let kind = match bucket.ends_with("collections") {
-        true => Some(BucketKind::Redis),
-        false => kinds.find(|kind| bucket.ends_with(kind.name())),
+    let kind = if bucket.ends_with("collections") {
+        Some(BucketKind::Redis)
+    } else {
+        kinds.find(|kind| bucket.ends_with(kind.name()))
     };
     match content {
         KeyContent::Values { .. } => kind.is_none(),

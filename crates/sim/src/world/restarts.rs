@@ -63,9 +63,10 @@ impl World {
             }
         }
         // Once the faults have ended, it starts again at once.
-        let delay = match self.healing {
-            true => 0,
-            false => stop.restart_at.saturating_sub(self.now),
+        let delay = if self.healing {
+            0
+        } else {
+            stop.restart_at.saturating_sub(self.now)
         };
         self.plan(delay, Happening::Start(i));
     }

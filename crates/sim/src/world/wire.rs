@@ -31,9 +31,10 @@ impl World {
         if self.profile.losses && !self.healing {
             return self.rng.random_range(0..REPAIR_US_MAX);
         }
-        match self.is_far(from, to) {
-            true => self.faults.slow_link_delay_us,
-            false => 0,
+        if self.is_far(from, to) {
+            self.faults.slow_link_delay_us
+        } else {
+            0
         }
     }
 
@@ -47,9 +48,10 @@ impl World {
         if (is_handoff && self.faults.blocks_handoff) || happens(self.faults.merge_loss) {
             return None;
         }
-        Some(match happens(self.faults.late_merges) {
-            true => self.rng.random_range(0..LATE_MERGE_US_MAX),
-            false => 0,
+        Some(if happens(self.faults.late_merges) {
+            self.rng.random_range(0..LATE_MERGE_US_MAX)
+        } else {
+            0
         })
     }
 

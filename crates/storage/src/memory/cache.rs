@@ -106,9 +106,12 @@ impl Cache {
         let to = range.to.map_or(Bound::Unbounded, Bound::Excluded);
         let all = image.family(family);
         let mut entries = all.range::<[u8], _>((Bound::Included(range.from), to));
-        let mut next = || match range.reverse {
-            true => entries.next_back(),
-            false => entries.next(),
+        let mut next = || {
+            if range.reverse {
+                entries.next_back()
+            } else {
+                entries.next()
+            }
         };
         while let Some((key, Cell::Sound(value))) = next() {
             self.announced.insert((family, key.to_vec()));

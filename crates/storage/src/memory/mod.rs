@@ -563,9 +563,12 @@ impl Storage for MemoryStorage {
         }
         let (mut last, mut cold_bytes) = (from, 0);
         let mut entries = state.visible.family(family).range::<[u8], _>(range);
-        let mut next = || match reverse {
-            true => entries.next_back(),
-            false => entries.next(),
+        let mut next = || {
+            if reverse {
+                entries.next_back()
+            } else {
+                entries.next()
+            }
         };
         while let Some((key, cell)) = next() {
             let value = state.read(family, key, cell).map_err(|mut error| {
@@ -581,9 +584,10 @@ impl Storage for MemoryStorage {
                 cache.next(family, key, &value, &mut cold_bytes);
             }
             if visitor(key, &value).is_break() {
-                let (start, end) = match reverse {
-                    true => (Bound::Included(last), range.1),
-                    false => (range.0, Bound::Included(last)),
+                let (start, end) = if reverse {
+                    (Bound::Included(last), range.1)
+                } else {
+                    (range.0, Bound::Included(last))
                 };
                 state.pass_markers(family, start, end);
                 return Ok(());

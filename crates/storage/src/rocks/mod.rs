@@ -375,9 +375,10 @@ fn seek<'a>(
     }
     let mut rows = db.raw_iterator_cf_opt(column(db, family), options);
     let start = ReadStart::now();
-    match range.reverse {
-        true => rows.seek_to_last(),
-        false => rows.seek(range.from),
+    if range.reverse {
+        rows.seek_to_last();
+    } else {
+        rows.seek(range.from);
     }
     times.finish(&start, false);
     rows
@@ -426,14 +427,18 @@ impl Storage for Rocks {
         }
         let mut stored = seek(&self.db, &self.times, family, range);
         let fresh = self.overlay.range(family, from, to);
-        let fresh: Box<dyn Iterator<Item = _>> = match reverse {
-            true => Box::new(fresh.rev()),
-            false => Box::new(fresh),
+        let fresh: Box<dyn Iterator<Item = _>> = if reverse {
+            Box::new(fresh.rev())
+        } else {
+            Box::new(fresh)
         };
         let mut fresh = fresh.peekable();
-        let step = |stored: &mut DBRawIterator<'_>| match reverse {
-            true => stored.prev(),
-            false => stored.next(),
+        let step = |stored: &mut DBRawIterator<'_>| {
+            if reverse {
+                stored.prev()
+            } else {
+                stored.next()
+            }
         };
         // The key of the last entry. A failure concerns what comes next.
         let mut last = from.to_vec();
@@ -448,9 +453,12 @@ impl Storage for Rocks {
                 }
                 continue;
             }
-            let comes_first = |fresh: &Bytes| match reverse {
-                true => fresh.as_ref() >= key,
-                false => fresh.as_ref() <= key,
+            let comes_first = |fresh: &Bytes| {
+                if reverse {
+                    fresh.as_ref() >= key
+                } else {
+                    fresh.as_ref() <= key
+                }
             };
             let next = match fresh.next_if(|(fresh_key, _)| comes_first(fresh_key)) {
                 None => {

@@ -130,11 +130,10 @@ impl ReadTimes {
     fn count(&self, took: Duration) {
         let sample_ns = took.min(SAMPLE_MAX).as_nanos() as u64;
         // If two threads do this at once, one sample is lost. That does not matter for a mean.
-        let mean_ns = match took >= SLOW_AT_ONCE {
-            true => sample_ns,
-            false => {
-                (self.mean_ns.load(Ordering::Relaxed) * (MEAN_READS - 1) + sample_ns) / MEAN_READS
-            }
+        let mean_ns = if took >= SLOW_AT_ONCE {
+            sample_ns
+        } else {
+            (self.mean_ns.load(Ordering::Relaxed) * (MEAN_READS - 1) + sample_ns) / MEAN_READS
         };
         self.mean_ns.store(mean_ns, Ordering::Relaxed);
         let limit = if self.is_slow() {
@@ -161,9 +160,10 @@ impl ReadTimes {
     }
 
     fn count_probe(&self, took: Duration) {
-        let owed = match took < HANG {
-            true => self.probes_owed.load(Ordering::Relaxed).saturating_sub(1),
-            false => PROBES,
+        let owed = if took < HANG {
+            self.probes_owed.load(Ordering::Relaxed).saturating_sub(1)
+        } else {
+            PROBES
         };
         self.probes_owed.store(owed, Ordering::Relaxed);
     }

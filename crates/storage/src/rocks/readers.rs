@@ -136,9 +136,10 @@ impl State {
             (true, false) => self.queue(priority).retain(|other| *other != id),
             _ => {}
         }
-        match is_queued || is_running {
-            true => None,
-            false => self.tasks.remove(&id),
+        if is_queued || is_running {
+            None
+        } else {
+            self.tasks.remove(&id)
         }
     }
 
@@ -275,9 +276,10 @@ impl Shared {
                 noted_at = stopwatch();
                 self.state().busy_since[index] = Some(noted_at);
             }
-            match range.reverse {
-                true => rows.prev(),
-                false => rows.next(),
+            if range.reverse {
+                rows.prev();
+            } else {
+                rows.next();
             }
         }
         bytes

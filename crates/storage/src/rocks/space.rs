@@ -122,9 +122,10 @@ pub(super) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
 /// of the free space. Otherwise the disk would be nearly full again before the garbage is freed.
 fn garbage_max(bytes: u64, disk: DiskSpace) -> u64 {
     let least = bytes / 100 * GARBAGE_PERCENT_NEARLY_FULL;
-    match disk.is_nearly_full {
-        true => least,
-        false => (disk.free_bytes / 2).clamp(least, bytes / 100 * GARBAGE_PERCENT),
+    if disk.is_nearly_full {
+        least
+    } else {
+        (disk.free_bytes / 2).clamp(least, bytes / 100 * GARBAGE_PERCENT)
     }
 }
 
@@ -143,14 +144,13 @@ fn collect_garbage(
     if collects == *is_collecting {
         return Ok(());
     }
-    let cutoff = match collects {
-        true => {
-            let files = number(db, family, "rocksdb.num-blob-files").max(1);
-            let share = (disk.free_bytes / 2) as f64 / bytes as f64;
-            // RocksDB rounds the number of files down, and one file is the least.
-            share.max(1.5 / files as f64).min(1.0)
-        }
-        false => 0.0,
+    let cutoff = if collects {
+        let files = number(db, family, "rocksdb.num-blob-files").max(1);
+        let share = (disk.free_bytes / 2) as f64 / bytes as f64;
+        // RocksDB rounds the number of files down, and one file is the least.
+        share.max(1.5 / files as f64).min(1.0)
+    } else {
+        0.0
     };
     let cutoff = cutoff.to_string();
     db.set_options_cf(family, &[("blob_garbage_collection_age_cutoff", &cutoff)])?;

@@ -103,9 +103,10 @@ fn expected(
     let copy = |((_, key), value): (&(Family, Vec<u8>), &Vec<u8>)| {
         (key.clone().into(), value.clone().into())
     };
-    match reverse {
-        true => in_range.rev().take(limit).map(copy).collect(),
-        false => in_range.take(limit).map(copy).collect(),
+    if reverse {
+        in_range.rev().take(limit).map(copy).collect()
+    } else {
+        in_range.take(limit).map(copy).collect()
     }
 }
 
@@ -189,9 +190,10 @@ fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(), TestCaseEr
                     .visit_range(family, range, &mut |key, value| {
                         let (key, value) = (key.to_vec(), value.to_vec());
                         got.push((Bytes::from(key), Bytes::from(value)));
-                        match got.len() < end {
-                            true => ControlFlow::Continue(()),
-                            false => ControlFlow::Break(()),
+                        if got.len() < end {
+                            ControlFlow::Continue(())
+                        } else {
+                            ControlFlow::Break(())
                         }
                     });
                 visited.unwrap();

@@ -192,10 +192,13 @@ impl Model for Bounds {
                 let at = &mut world.rounds[usize::from(round) - 1];
                 at.promises |= 1 << node;
                 let takes = match (at.highest, known) {
-                    (Some((highest, _)), Some((other, _))) => match self.has(Defect::AnyAccepted) {
-                        true => other < highest,
-                        false => other > highest,
-                    },
+                    (Some((highest, _)), Some((other, _))) => {
+                        if self.has(Defect::AnyAccepted) {
+                            other < highest
+                        } else {
+                            other > highest
+                        }
+                    }
                     (None, Some(_)) => true,
                     (_, None) => false,
                 };

@@ -240,9 +240,10 @@ impl Bounds {
             return false;
         }
         let needed = self.bootstrap_sources(knows, node);
-        match self.has(Defect::OneSource) {
-            true => world.sources[node] != 0 || needed == 0,
-            false => world.sources[node] & needed == needed,
+        if self.has(Defect::OneSource) {
+            world.sources[node] != 0 || needed == 0
+        } else {
+            world.sources[node] & needed == needed
         }
     }
 
@@ -323,18 +324,20 @@ impl Bounds {
     fn read_by(&self, world: &World, knows: Knows) -> Vec<(Nodes, u32)> {
         let dead = self.dead(knows);
         let left = |at: &usize| self.layouts[*at] & !dead != 0 || self.has(Defect::NobodyIsRead);
-        let reading = match self.has(Defect::ReadsNewAtOnce) {
-            true => usize::from(knows.newest),
-            false => knows.reading(),
+        let reading = if self.has(Defect::ReadsNewAtOnce) {
+            usize::from(knows.newest)
+        } else {
+            knows.reading()
         };
         let others = || knows.live().rfind(|at| left(at));
         let reading = Some(reading).filter(left).or_else(others);
         let reading = reading.unwrap_or(knows.reading());
         let answers = |node: &usize| {
             let theirs = world.knows[*node];
-            let refuses_before = match self.has(Defect::OldReadsUntilRetired) {
-                true => usize::from(theirs.current),
-                false => theirs.reading(),
+            let refuses_before = if self.has(Defect::OldReadsUntilRetired) {
+                usize::from(theirs.current)
+            } else {
+                theirs.reading()
             };
             reading >= refuses_before && reading <= usize::from(theirs.newest)
         };

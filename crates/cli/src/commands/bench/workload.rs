@@ -185,9 +185,10 @@ fn choose(workload: Option<Ycsb>, mix: Mix, rng: &mut impl Rng) -> RequestKind {
         Some(Ycsb::C) => return RequestKind::Get,
         Some(Ycsb::F) => (RequestKind::ReadModifyWrite, 50, 50),
     };
-    match rng.random_ratio(writes, writes + gets) {
-        true => write,
-        false => RequestKind::Get,
+    if rng.random_ratio(writes, writes + gets) {
+        write
+    } else {
+        RequestKind::Get
     }
 }
 

@@ -90,12 +90,13 @@ pub(super) fn describe_losses(
     let dead = apply.dead.iter().filter_map(|id| current.node(*id));
     let dead: Vec<&str> = dead.map(|spec| spec.name.as_str()).collect();
     let dead = Machines::of(current.nodes()).names(&dead).join(", ");
-    let mut words = vec![match losses.is_none() {
-        true => format!("Without {dead}, no majority of the nodes is left to choose a layout."),
-        false => format!(
+    let mut words = vec![if losses.is_none() {
+        format!("Without {dead}, no majority of the nodes is left to choose a layout.")
+    } else {
+        format!(
             "Without {dead}, {losses} (the cluster has {} partitions).",
             current.partitions()
-        ),
+        )
     }];
     if losses.gone > 0 {
         words.push("Partitions without a replica lose all their data.".to_owned());

@@ -263,9 +263,10 @@ fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<St
             words.push(format!(
                 "Region {region} will have {count} {}, but a bucket has {copies} copies in each \
                  region: there will be only {count}.",
-                match nodes.count() == count {
-                    true => "nodes",
-                    false => "machines",
+                if nodes.count() == count {
+                    "nodes"
+                } else {
+                    "machines"
                 }
             ));
         } else if zones.len() < copies {
@@ -300,9 +301,12 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
         "LOSES",
         "BYTES",
     ]);
-    let name = |node: &PlannedNode| match by_machine {
-        true => node.machine.clone(),
-        false => node.name.clone(),
+    let name = |node: &PlannedNode| {
+        if by_machine {
+            node.machine.clone()
+        } else {
+            node.name.clone()
+        }
     };
     for group in group_in_order(nodes, |node| name(node)) {
         let sum = |of: fn(&PlannedNode) -> u32| -> u64 {

@@ -33,14 +33,13 @@ impl Progress {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            match self.follow {
-                true => follow(&client, 0, format).await,
-                false => {
-                    let progress = read_progress(&client).await?;
-                    match format {
-                        Format::Json => output::json(&progress),
-                        Format::Table => show(&progress),
-                    }
+            if self.follow {
+                follow(&client, 0, format).await
+            } else {
+                let progress = read_progress(&client).await?;
+                match format {
+                    Format::Json => output::json(&progress),
+                    Format::Table => show(&progress),
                 }
             }
         })
@@ -109,9 +108,10 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     let state = |node: &NodeProgress| (node.part, node.bootstrap_partitions.is_some());
     let mut rows = Vec::new();
     for machine in group_in_order(nodes, |node| &node.machine) {
-        match machine.iter().all(|node| state(node) == state(machine[0])) {
-            true => rows.push(row(&machine)),
-            false => rows.extend(machine.chunks(1).map(row)),
+        if machine.iter().all(|node| state(node) == state(machine[0])) {
+            rows.push(row(&machine));
+        } else {
+            rows.extend(machine.chunks(1).map(row));
         }
     }
     rows

@@ -233,9 +233,10 @@ impl Revert {
         let reverted = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let is_all = self.nodes.is_empty();
-            let names = match is_all {
-                true => Staged::names(&client).await?,
-                false => staged_nodes(&client, self.nodes).await?,
+            let names = if is_all {
+                Staged::names(&client).await?
+            } else {
+                staged_nodes(&client, self.nodes).await?
             };
             let mut reverted = Vec::new();
             for name in names {

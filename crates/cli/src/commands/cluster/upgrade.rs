@@ -49,9 +49,10 @@ impl Upgrade {
                 accept_loss: false,
                 level: Some(level),
             };
-            let version = match is_in_progress {
-                true => newest.version(),
-                false => client.apply_layout(apply).await.map_err(Failure::new)?,
+            let version = if is_in_progress {
+                newest.version()
+            } else {
+                client.apply_layout(apply).await.map_err(Failure::new)?
             };
             progress::follow(&client, version, format).await?;
             match format {

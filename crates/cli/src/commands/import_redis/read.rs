@@ -217,9 +217,10 @@ impl Reader<'_> {
 
     /// Reads each value in one transaction with its expiry time.
     fn ask_values(&mut self, keys: &[Key]) -> Result<(), Failure> {
-        let (expiry, since_ms) = match self.has_absolute_times {
-            true => ("PEXPIRETIME", 0),
-            false => ("PTTL", now_ms()),
+        let (expiry, since_ms) = if self.has_absolute_times {
+            ("PEXPIRETIME", 0)
+        } else {
+            ("PTTL", now_ms())
         };
         let mut answers = self.source.ask_all(keys.iter().flat_map(|key| {
             let (name, arguments) = key.of_type.read;
@@ -298,11 +299,12 @@ fn memory_usage(key: &[u8]) -> Cmd {
 }
 
 fn check(unit: &str, size: usize, max: usize) -> Result<(), String> {
-    match size <= max {
-        true => Ok(()),
-        false => Err(format!(
+    if size <= max {
+        Ok(())
+    } else {
+        Err(format!(
             "the value has {size} {unit}, and the limit is {max}"
-        )),
+        ))
     }
 }
 

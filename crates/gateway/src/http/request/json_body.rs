@@ -26,9 +26,12 @@ pub(crate) async fn parse<T: Send + 'static>(
     parse: impl FnOnce(&[u8]) -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
     let is_small = document.len() <= INLINE_PARSE_BYTES_MAX;
-    let parse = move || match names_too_many(&document) {
-        true => Err(too_many()),
-        false => parse(&document),
+    let parse = move || {
+        if names_too_many(&document) {
+            Err(too_many())
+        } else {
+            parse(&document)
+        }
     };
     if is_small {
         return parse();

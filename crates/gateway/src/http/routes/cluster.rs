@@ -31,9 +31,10 @@ const OPEN_METRICS: HeaderValue =
 /// The metrics of the node, in the format that the client accepts.
 pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let text = backend.metrics()?;
-    let mut response = match accept::wants_open_metrics(&parts.headers) {
-        true => ok(OPEN_METRICS, text),
-        false => ok(PROMETHEUS, exposition::to_prometheus(&text)),
+    let mut response = if accept::wants_open_metrics(&parts.headers) {
+        ok(OPEN_METRICS, text)
+    } else {
+        ok(PROMETHEUS, exposition::to_prometheus(&text))
     };
     let accept = HeaderValue::from_static("accept");
     response.headers_mut().insert(VARY, accept);
@@ -74,27 +75,26 @@ pub(crate) async fn progress(
 pub(crate) async fn plan(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let staged = staged_changes(backend, parts).await?;
     let layout = layout_of(backend, parts).await?;
-    let plan = match staged.is_empty() {
+    let plan = if staged.is_empty() {
         // The console asks for this again and again.
-        true => LayoutPlan {
+        LayoutPlan {
             version: layout.version() + 1,
             ..LayoutPlan::default()
-        },
-        false => {
-            let status = status(backend, parts).await?;
-            // Computing a layout takes milliseconds, and this thread serves the whole node.
-            let computed = tokio::task::spawn_blocking(move || {
-                let apply = apply_staged(&staged, &layout)?;
-                let next = layout.next(apply.nodes).map_err(|error| {
-                    format!("The staged changes do not result in a valid layout: {error}.")
-                })?;
-                Ok(LayoutPlan::new(&layout, &next, &staged, &status))
-            });
-            let computed: Result<LayoutPlan, String> = computed
-                .await
-                .unwrap_or_else(|error| resume_unwind(error.into_panic()));
-            computed.map_err(|why| Problem::new(ProblemKind::Impossible, why))?
         }
+    } else {
+        let status = status(backend, parts).await?;
+        // Computing a layout takes milliseconds, and this thread serves the whole node.
+        let computed = tokio::task::spawn_blocking(move || {
+            let apply = apply_staged(&staged, &layout)?;
+            let next = layout.next(apply.nodes).map_err(|error| {
+                format!("The staged changes do not result in a valid layout: {error}.")
+            })?;
+            Ok(LayoutPlan::new(&layout, &next, &staged, &status))
+        });
+        let computed: Result<LayoutPlan, String> = computed
+            .await
+            .unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        computed.map_err(|why| Problem::new(ProblemKind::Impossible, why))?
     };
     Ok(ok_json(&plan))
 }

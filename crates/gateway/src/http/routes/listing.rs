@@ -186,19 +186,18 @@ impl ListingRequest {
 async fn page(backend: &RestrictedBackend, mut asked: ListingRequest) -> Result<Response, Problem> {
     let listing = asked.next(backend, LIST_KEYS_MAX).await?;
     let next = to_json(&listing.next.as_deref().map(cursor::encode));
-    let mut body = match asked.list.values {
-        false => format!("{{\"keys\":{}", to_json(&listing.keys)).into_bytes(),
-        true => {
-            let mut body = b"{\"items\":[".to_vec();
-            for (at, item) in items(listing)?.into_iter().enumerate() {
-                if at > 0 {
-                    body.push(b',');
-                }
-                item.into_bytes().for_each(|bytes| body.extend(bytes));
+    let mut body = if asked.list.values {
+        let mut body = b"{\"items\":[".to_vec();
+        for (at, item) in items(listing)?.into_iter().enumerate() {
+            if at > 0 {
+                body.push(b',');
             }
-            body.push(b']');
-            body
+            item.into_bytes().for_each(|bytes| body.extend(bytes));
         }
+        body.push(b']');
+        body
+    } else {
+        format!("{{\"keys\":{}", to_json(&listing.keys)).into_bytes()
     };
     body.extend(format!(",\"next\":{next}}}").into_bytes());
     let mut response = Response::new(Body::empty());
@@ -273,9 +272,10 @@ async fn lines(
         if listing.keys.is_empty() {
             return None;
         }
-        let lines = match asked.list.values {
-            true => items(listing).map(item_lines),
-            false => Ok(key_lines(&listing.keys)),
+        let lines = if asked.list.values {
+            items(listing).map(item_lines)
+        } else {
+            Ok(key_lines(&listing.keys))
         };
         Some((lines, Some(Stream::More(backend, asked))))
     });

@@ -198,9 +198,10 @@ impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Problem {
         let is_transient = error == WatchError::NoMemory;
         let problem = Problem::from(Refusal::from(error));
-        match is_transient {
-            true => Problem::new(ProblemKind::Overloaded, problem.detail()),
-            false => problem,
+        if is_transient {
+            Problem::new(ProblemKind::Overloaded, problem.detail())
+        } else {
+            problem
         }
     }
 }
@@ -295,9 +296,10 @@ impl Events {
                 Event::Key(key, Some(snapshot)) => {
                     text.extend(b"event: value\ndata: ");
                     let data = self.encode_once(&key, &snapshot).await?;
-                    match data.len() > CHUNK_BYTES {
-                        true => pieces.extend([Bytes::from(std::mem::take(&mut text)), data]),
-                        false => text.extend_from_slice(&data),
+                    if data.len() > CHUNK_BYTES {
+                        pieces.extend([Bytes::from(std::mem::take(&mut text)), data]);
+                    } else {
+                        text.extend_from_slice(&data);
                     }
                 }
                 Event::Key(key, None) => {
@@ -323,9 +325,10 @@ impl Events {
         let keep = || async move {
             let text = self.encode(key, snapshot).await.map_err(Err)?;
             let mut _memory = self.account.cache_share();
-            match self.watch.is_shared() && _memory.grow(size_of::<SharedText>() + text.len()) {
-                true => Ok(Bytes::from_owner(SharedText { text, _memory })),
-                false => Err(Ok(text)),
+            if self.watch.is_shared() && _memory.grow(size_of::<SharedText>() + text.len()) {
+                Ok(Bytes::from_owner(SharedText { text, _memory }))
+            } else {
+                Err(Ok(text))
             }
         };
         let kept = snapshot.encoded.get_or_try_init(keep).await;

@@ -73,12 +73,13 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
 
     /// The limits of a command, and of all commands of a transaction together.
     pub(super) fn limits(&self) -> quorate_redis::Limits {
-        match self.needs_token {
-            true => BEFORE_AUTH,
-            false => quorate_redis::Limits {
+        if self.needs_token {
+            BEFORE_AUTH
+        } else {
+            quorate_redis::Limits {
                 bytes_max: COMMAND_BYTES_MAX.max(2 * self.frontend.context.limits.value_bytes_max),
                 ..quorate_redis::Limits::default()
-            },
+            }
         }
     }
 
@@ -153,9 +154,10 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     }
 
     async fn read(&mut self) -> io::Result<usize> {
-        let size = match self.needs_token {
-            true => BEFORE_AUTH.bytes_max,
-            false => OWN_BYTES / 2,
+        let size = if self.needs_token {
+            BEFORE_AUTH.bytes_max
+        } else {
+            OWN_BYTES / 2
         };
         if self.buffer.capacity() < size / 4 {
             self.buffer = BytesMut::with_capacity(size);

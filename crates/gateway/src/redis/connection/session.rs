@@ -116,9 +116,10 @@ impl Session {
         let frontend = Arc::clone(&self.frontend);
         let token = String::from_utf8_lossy(&token[..token.len().min(TEXT_BYTES_MAX)]);
         // For an unknown token, the node reads the credentials again, which takes time.
-        let sender = match token.starts_with(TOKEN_PREFIX) {
-            true => Sender::of(&*frontend.backend, &token).await,
-            false => Err(Denied::Unknown),
+        let sender = if token.starts_with(TOKEN_PREFIX) {
+            Sender::of(&*frontend.backend, &token).await
+        } else {
+            Err(Denied::Unknown)
         };
         match sender {
             Ok(sender) => self.set_sender(Some(sender)),
@@ -259,9 +260,10 @@ impl Session {
         let (frontend, caller) = (&self.frontend, &self.caller);
         let new = || Subscriptions::new(&frontend.channels, caller, self.client, frontend.new_id());
         let subscriptions = self.subscriptions.get_or_insert_with(new);
-        match command.ends_with("unsubscribe") {
-            true => subscriptions.remove(command, names).await,
-            false => subscriptions.add(&self.caller, command, names).await?,
+        if command.ends_with("unsubscribe") {
+            subscriptions.remove(command, names).await;
+        } else {
+            subscriptions.add(&self.caller, command, names).await?;
         }
         Ok(())
     }

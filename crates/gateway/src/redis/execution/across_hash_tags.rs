@@ -89,9 +89,10 @@ async fn rename(
         }
     };
     let why = format!("the key was copied, and may still exist under its old name: {error}");
-    match is_copied {
-        true => Err(Error::Unconfirmed(why.into())),
-        false => Err(error),
+    if is_copied {
+        Err(Error::Unconfirmed(why.into()))
+    } else {
+        Err(error)
     }
 }
 

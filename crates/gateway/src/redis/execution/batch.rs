@@ -229,10 +229,10 @@ impl Batcher {
             let error = match transaction.run(read_set, pool, &mut runner).await {
                 Ok(replies) => {
                     ended.push(Ok(replies));
-                    match Instant::now() > until {
-                        true => break,
-                        false => continue,
+                    if Instant::now() > until {
+                        break;
                     }
+                    continue;
                 }
                 // The transactions before it may have left no room. It runs again, first.
                 Err(TransactionError::Stopped(_)) if !ended.is_empty() => None,

@@ -168,13 +168,14 @@ impl Pipeline {
     /// Adds a reply that is known already. `name` is the name under which its command is counted.
     pub(crate) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
         let bytes = reply.size();
-        let reply = match bytes <= SMALL_REPLY_BYTES {
-            true => reply,
-            false => match (self.memory.take(bytes), reply) {
+        let reply = if bytes <= SMALL_REPLY_BYTES {
+            reply
+        } else {
+            match (self.memory.take(bytes), reply) {
                 // An error is short, and may say that something was changed.
                 (Ok(()), reply) | (_, reply @ Reply::Error(_)) => reply,
                 (Err(error), _) => Reply::Error(error),
-            },
+            }
         };
         self.slots.push(Slot::Ready(name, reply));
         self.pace.spend(bytes).await;

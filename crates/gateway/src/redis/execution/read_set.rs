@@ -355,9 +355,10 @@ impl<'a> ReadSet<'a> {
             })
         });
         let (keys, memory) = (keys.collect::<Result<_, Error>>()?, self.memory);
-        let answer = match has_writes {
-            true => store.write(keys, self.reservation, memory).await,
-            false => store.read_together(keys, self.reservation, memory).await,
+        let answer = if has_writes {
+            store.write(keys, self.reservation, memory).await
+        } else {
+            store.read_together(keys, self.reservation, memory).await
         };
         match answer? {
             Answer::Keys(_) => Ok(Commit::Done),

@@ -149,11 +149,12 @@ impl Scripts {
             .split_at_checked(usize::try_from(keys).map_err(negative)?);
         let too_many = Error::invalid("Number of keys can't be greater than number of args");
         let (keys, arguments) = parts.ok_or(too_many)?;
-        let script = match matches!(command.run, Run::Frontend(FrontendCommand::EvalSha)) {
-            true => self.find(caller, text).ok_or(Error::Other(
+        let script = if matches!(command.run, Run::Frontend(FrontendCommand::EvalSha)) {
+            self.find(caller, text).ok_or(Error::Other(
                 "NOSCRIPT No matching script. Please use EVAL.".into(),
-            ))?,
-            false => script_of(text).inspect(|script| self.remember(caller, script))?,
+            ))?
+        } else {
+            script_of(text).inspect(|script| self.remember(caller, script))?
         };
         keys.iter().try_for_each(|key| check_key(key))?;
         Ok(Call {

@@ -36,15 +36,17 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
     if !name.starts_with(COMMON) && !has(b"keyspace") && !has(b"keyevent@") {
         return Ok(None);
     }
-    let databases = match is_pattern {
-        true => databases_matching(head)?,
-        false => Vec::from_iter(database_in(head)),
+    let databases = if is_pattern {
+        databases_matching(head)?
+    } else {
+        Vec::from_iter(database_in(head))
     };
     if !databases.is_empty() {
-        let target = match is_pattern && (colon.is_none() || literal_start(key) != key) {
+        let target = if is_pattern && (colon.is_none() || literal_start(key) != key) {
             // Keys that are not UTF-8 have other names in the store.
-            true => Target::Prefix(str::from_utf8(literal_start(key)).unwrap_or("").to_owned()),
-            false => Target::Key(name_of(key)?),
+            Target::Prefix(str::from_utf8(literal_start(key)).unwrap_or("").to_owned())
+        } else {
+            Target::Key(name_of(key)?)
         };
         return Ok(Some((databases, target)));
     }

@@ -295,9 +295,10 @@ impl Subscriptions {
         let is_pattern = command == "punsubscribe";
         let mut names = names.to_vec();
         if names.is_empty() {
-            let all = match is_pattern {
-                true => self.keys.range(FIRST_PATTERN..),
-                false => self.keys.range(..FIRST_PATTERN),
+            let all = if is_pattern {
+                self.keys.range(FIRST_PATTERN..)
+            } else {
+                self.keys.range(..FIRST_PATTERN)
             };
             names.extend(all.map(|((_, name, _), _)| name.clone()));
         }

@@ -129,9 +129,10 @@ impl Store {
             let replies = self.get(parts, size, memory).await?;
             // A second request would show the rest of a transaction another value.
             let at_cut = parts.get(replies.len().saturating_sub(1)..=replies.len());
-            return Ok(match at_cut.is_some_and(is_one_transaction) {
-                true => Sent::MustDivide,
-                false => Sent::Answered(replies),
+            return Ok(if at_cut.is_some_and(is_one_transaction) {
+                Sent::MustDivide
+            } else {
+                Sent::Answered(replies)
             });
         }
         // The positions of the parts of each key.
@@ -149,9 +150,10 @@ impl Store {
             self.key_write(key, commands.chain(exists))
         });
         let keys = keys.collect::<Result<_, _>>()?;
-        let answer = match has_writes {
-            true => self.write(keys, None, memory).await?,
-            false => self.read_together(keys, None, memory).await?,
+        let answer = if has_writes {
+            self.write(keys, None, memory).await?
+        } else {
+            self.read_together(keys, None, memory).await?
         };
         let answers = match answer {
             Answer::Keys(answers) if answers.len() == by_key.len() => answers,
@@ -248,10 +250,13 @@ fn after_failure(parts: &[Part], answer: Answer, has_writes: bool) -> Result<Sen
     use Refusal::{DiskFull, NotAllowed, NotFound};
     let has_units = has_units(parts);
     match answer {
-        Answer::Refused(why) if is_too_large(&why) => match is_one_transaction(parts) {
-            true => Err(too_large_together(&why)),
-            false => Ok(Sent::MustDivide),
-        },
+        Answer::Refused(why) if is_too_large(&why) => {
+            if is_one_transaction(parts) {
+                Err(too_large_together(&why))
+            } else {
+                Ok(Sent::MustDivide)
+            }
+        }
         // A full disk still accepts the units that only remove.
         Answer::Refused(DiskFull { .. }) if has_units => Ok(Sent::MustDivide),
         // Any replica can answer a unit with one key.
@@ -275,9 +280,10 @@ fn kept(mut replies: Vec<Reply>, parts: &[Part], memory: &Memory) -> Vec<Reply> 
     for (reply, part) in replies.iter_mut().zip(parts) {
         if reply.size() > Reply::BYTES && !matches!(reply, Reply::Simple(_) | Reply::Error(_)) {
             let command = &part.command;
-            *reply = Reply::Error(match command.only_reads() && !command.is_in_transaction() {
-                true => error.clone(),
-                false => Error::Unconfirmed(done.into()),
+            *reply = Reply::Error(if command.only_reads() && !command.is_in_transaction() {
+                error.clone()
+            } else {
+                Error::Unconfirmed(done.into())
             });
         }
     }

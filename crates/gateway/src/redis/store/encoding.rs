@@ -28,9 +28,10 @@ impl RequestSize {
         let named = self.named + command.arguments().len().max(1);
         // An operation has two bytes more than its command.
         let bytes = self.bytes + 2 + command.encoded_len();
-        let (size, unit, limit) = match named > NAMED_MAX {
-            true => (named, "arguments", NAMED_MAX),
-            false => (bytes, "bytes", bytes_max),
+        let (size, unit, limit) = if named > NAMED_MAX {
+            (named, "arguments", NAMED_MAX)
+        } else {
+            (bytes, "bytes", bytes_max)
         };
         if size > limit {
             let why =

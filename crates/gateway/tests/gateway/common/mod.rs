@@ -183,9 +183,10 @@ fn check(
         (Some(Condition::Dots(dots)), [only]) => dots.contains(only),
         (Some(Condition::Dots(_)), _) => false,
     };
-    match holds {
-        true => Ok(()),
-        false => Err(Refusal::ConditionFailed(format!("the key holds {live:?}"))),
+    if holds {
+        Ok(())
+    } else {
+        Err(Refusal::ConditionFailed(format!("the key holds {live:?}")))
     }
 }
 
@@ -261,9 +262,10 @@ impl State {
             Action::Expire(_) if values.is_empty() => return Ok(KeyAnswer::Absent),
             Action::Expire(_) | Action::Change(_) => {}
         }
-        match options.return_body {
-            true => Ok(show(&bucket, &key, values)),
-            false => done(context),
+        if options.return_body {
+            Ok(show(&bucket, &key, values))
+        } else {
+            done(context)
         }
     }
 
@@ -373,9 +375,10 @@ impl Backend for Store {
                 None => {
                     let explains = request.explains();
                     let answer = state.answer(request).unwrap_or_else(Answer::Refused);
-                    match explains {
-                        true => Answer::Explained(Explained::new(&answer, explanation())),
-                        false => answer,
+                    if explains {
+                        Answer::Explained(Explained::new(&answer, explanation()))
+                    } else {
+                        answer
                     }
                 }
             }

@@ -221,9 +221,12 @@ impl Buckets {
     /// to them.
     pub(crate) fn is_named(&self, id: BucketId) -> bool {
         let known = self.latest.get(&id.with_generation(0));
-        known.is_some_and(|latest| match latest.id == id {
-            true => latest.is_in_use,
-            false => !self.is_unknown_generation(id),
+        known.is_some_and(|latest| {
+            if latest.id == id {
+                latest.is_in_use
+            } else {
+                !self.is_unknown_generation(id)
+            }
         })
     }
 

@@ -318,9 +318,10 @@ impl Buckets {
             if generation == 0 {
                 awaited.retain(|replica| !is_away(replica.region, replicas));
             }
-            match awaited.is_empty() {
-                true => needed(Quorum::Each, replicas),
-                false => needed(Quorum::Each, &awaited),
+            if awaited.is_empty() {
+                needed(Quorum::Each, replicas)
+            } else {
+                needed(Quorum::Each, &awaited)
             }
         });
         let mut all: Vec<QuorumSpec> = majorities.collect();

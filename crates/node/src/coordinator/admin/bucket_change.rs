@@ -281,12 +281,13 @@ impl Coordinator {
             action: change.action.clone(),
         };
         let own = cx.buckets.entry(&request.bucket);
-        let base = match (told.generation, told.version) >= (own.generation, own.version) {
-            true => BucketEntry {
+        let base = if (told.generation, told.version) >= (own.generation, own.version) {
+            BucketEntry {
                 superseded: own.join(&told).superseded,
                 ..told
-            },
-            false => own,
+            }
+        } else {
+            own
         };
         let proposed = match cx.buckets.propose(base, &request.action, &cx.layouts) {
             // The change would now end a generation that was not checked for keys.
@@ -407,12 +408,13 @@ fn check_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Refusal> {
     if needed.number <= now {
         return Ok(());
     }
-    let todo = match cx.layouts.newest().level() >= needed.number {
-        true => "the upgrade is in progress, see `quorate cluster progress`".to_owned(),
-        false => format!(
+    let todo = if cx.layouts.newest().level() >= needed.number {
+        "the upgrade is in progress, see `quorate cluster progress`".to_owned()
+    } else {
+        format!(
             "run `quorate cluster upgrade`, once all nodes run version {} or later",
             needed.since
-        ),
+        )
     };
     Err(Refusal::Conflict(format!(
         "buckets of kind {} need level {} of the cluster, and it has level {now}: {todo}",

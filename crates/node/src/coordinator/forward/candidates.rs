@@ -75,9 +75,10 @@ pub(crate) fn candidates(
     if is_replica && !refuses && !lacks_values && !has_better {
         return vec![me];
     }
-    let kind = match request.is_write() {
-        true => RpcKind::ForwardedWrite,
-        false => RpcKind::ForwardedRead,
+    let kind = if request.is_write() {
+        RpcKind::ForwardedWrite
+    } else {
+        RpcKind::ForwardedRead
     };
     let ranked = cx.ranked_nodes(replicas, kind).into_iter();
     let mut nodes = Vec::from_iter(ranked.map(|(_, node)| node));

@@ -132,9 +132,10 @@ impl ForwardState {
 
     /// What the coordinators are asked to do.
     pub(crate) fn rpc_kind(&self) -> RpcKind {
-        match self.request.is_write() {
-            true => RpcKind::ForwardedWrite,
-            false => RpcKind::ForwardedRead,
+        if self.request.is_write() {
+            RpcKind::ForwardedWrite
+        } else {
+            RpcKind::ForwardedRead
         }
     }
 
@@ -142,9 +143,10 @@ impl ForwardState {
     /// it is a write or precedes one, was hedged before, or has no coordinator now.
     pub(crate) fn unasked(&self) -> &[NodeId] {
         let is_fixed = self.request.is_write() || self.routing.exclusive.is_some();
-        match self.hedged || is_fixed || self.at.is_none() {
-            true => &[],
-            false => &self.candidates,
+        if self.hedged || is_fixed || self.at.is_none() {
+            &[]
+        } else {
+            &self.candidates
         }
     }
 

@@ -89,9 +89,10 @@ impl Coordinator {
             {
                 forwarded.pop_first();
             }
-            match forwarded.is_empty() {
-                true => cx.send(node, Message::Reply(id, ReplicaReply::Done)),
-                false => self.stops.stopping.push((node, id, forwarded)),
+            if forwarded.is_empty() {
+                cx.send(node, Message::Reply(id, ReplicaReply::Done));
+            } else {
+                self.stops.stopping.push((node, id, forwarded));
             }
         }
     }

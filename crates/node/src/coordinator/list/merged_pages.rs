@@ -92,9 +92,10 @@ impl MergedPages {
                     rules.hide_expired(&mut record, now_ms);
                     ScanEntry {
                         key: key.clone(),
-                        digest: match has_value {
-                            true => first_half(record.digest()),
-                            false => NO_VALUE,
+                        digest: if has_value {
+                            first_half(record.digest())
+                        } else {
+                            NO_VALUE
                         },
                         record: record.encode(),
                     }

@@ -65,11 +65,12 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
         let operation = operation
             .map_err(|e| Refusal::Malformed(format!("cannot decode the operation: {e}")))?;
         *named += operation.named();
-        match *named > NAMED_MAX {
-            true => Err(Refusal::Impossible(format!(
+        if *named > NAMED_MAX {
+            Err(Refusal::Impossible(format!(
                 "the request names more than {NAMED_MAX} elements and fields: send several"
-            ))),
-            false => Ok(operation),
+            )))
+        } else {
+            Ok(operation)
         }
     };
     operations.iter().map(decode).collect()
@@ -283,19 +284,23 @@ impl Coordinator {
         let (operation, bytes) = (write.name(), write.bytes());
         let mut keys = Vec::with_capacity(write.keys.len());
         for (asked, operations) in write.keys.into_iter().zip(operations) {
-            let target = match is_one {
-                true => target.clone(),
-                false => Target {
+            let target = if is_one {
+                target.clone()
+            } else {
+                Target {
                     origin: target.origin,
                     ..cx.target(&asked.bucket, &asked.key)
-                },
+                }
             };
             let (bucket, key) = (target.bucket.clone(), asked.key.clone());
             let (options, session) = (&write.options, session.as_deref());
             let planned = PlannedKey::new(cx, target, options, session, asked, operations);
-            keys.push(planned.map_err(|refusal| match is_one {
-                true => refusal,
-                false => refusal.of_key(&bucket, &key),
+            keys.push(planned.map_err(|refusal| {
+                if is_one {
+                    refusal
+                } else {
+                    refusal.of_key(&bucket, &key)
+                }
             })?);
         }
         check_group(&keys)?;
@@ -311,9 +316,10 @@ impl Coordinator {
             let terms = Terms::new(writing.target(), &writing.options, None);
             log.set_needed(terms.words(has_reads, true));
         }
-        match has_reads {
-            true => self.prepare(cx, accepted, writing),
-            false => self.write(cx, accepted, writing),
+        if has_reads {
+            self.prepare(cx, accepted, writing)
+        } else {
+            self.write(cx, accepted, writing)
         }
     }
 }

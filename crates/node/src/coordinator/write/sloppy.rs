@@ -124,9 +124,10 @@ impl Coordinator {
             return;
         }
         let usable = |n: NodeId| {
-            let up = match n == me {
-                true => own_disk_works,
-                false => peers.get(&n).is_some_and(|p| p.up),
+            let up = if n == me {
+                own_disk_works
+            } else {
+                peers.get(&n).is_some_and(|p| p.up)
             };
             up && write.may_be_fallback(n)
         };

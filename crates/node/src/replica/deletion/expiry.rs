@@ -44,9 +44,10 @@ pub(crate) fn expired(record: &Record, at_ms: u64) -> DotSet {
     for range in record.expired(at_ms) {
         dots.insert(range.dot);
     }
-    match !dots.is_empty() && quorate_crdt::hides_others(record) {
-        true => DotSet::new(),
-        false => dots,
+    if !dots.is_empty() && quorate_crdt::hides_others(record) {
+        DotSet::new()
+    } else {
+        dots
     }
 }
 
@@ -61,9 +62,10 @@ fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
     let mut is_smaller = false;
     for sibling in &mut live {
         let is_large = sibling.payload.len() >= DATA_BYTES_MIN;
-        let rest = match is_large && expired.contains(sibling.range.dot) {
-            true => quorate_crdt::without_data(&sibling.payload),
-            false => None,
+        let rest = if is_large && expired.contains(sibling.range.dot) {
+            quorate_crdt::without_data(&sibling.payload)
+        } else {
+            None
         };
         if let Some(rest) = rest {
             sibling.payload = rest;
@@ -135,9 +137,10 @@ impl<W> Replica<W> {
         let mut rows = Vec::new();
         let visitor = |row: &[u8], set: &[u8]| {
             rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(set)));
-            match rows.len() < rows_max {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            if rows.len() < rows_max {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             }
         };
         let visited = expiry_index::visit(self.storage(), from, &to, visitor);

@@ -239,9 +239,10 @@ impl<W> Replica<W> {
         if let Err(error) = leaves::visit(&*self.storage, &bounds, add) {
             // It is unknown which leaves were added. So start again with the next call.
             state.reload(id);
-            return match self.repair_leaf(id, &error) {
-                true => Ok(true),
-                false => Err(error),
+            return if self.repair_leaf(id, &error) {
+                Ok(true)
+            } else {
+                Err(error)
             };
         }
         if loading.next.is_some() {

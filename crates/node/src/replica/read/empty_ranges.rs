@@ -83,9 +83,10 @@ impl EmptyRanges {
     /// Whether a range begins right after this row, in the order of the scan.
     pub(crate) fn continues_after(&self, row: &[u8], reverse: bool) -> bool {
         !self.is_empty()
-            && match reverse {
-                true => self.start_before(row).is_some(),
-                false => self.end_of(&[row, &[0]].concat()).is_some(),
+            && if reverse {
+                self.start_before(row).is_some()
+            } else {
+                self.end_of(&[row, &[0]].concat()).is_some()
             }
     }
 

@@ -101,10 +101,7 @@ impl KeyRange {
 
     /// Compares two keys by their places in the listing.
     pub(crate) fn order(&self, a: &[u8], b: &[u8]) -> Ordering {
-        match self.reverse {
-            true => b.cmp(a),
-            false => a.cmp(b),
-        }
+        if self.reverse { b.cmp(a) } else { a.cmp(b) }
     }
 
     /// The part after this key, in the order of the listing.
@@ -124,15 +121,16 @@ impl KeyRange {
 
     /// The part before this key, in the order of the listing.
     fn before(self, key: &[u8]) -> KeyRange {
-        match self.reverse {
-            true => KeyRange {
+        if self.reverse {
+            KeyRange {
                 from: successor(key),
                 ..self
-            },
-            false => KeyRange {
+            }
+        } else {
+            KeyRange {
                 to: Some(Bytes::copy_from_slice(key)),
                 ..self
-            },
+            }
         }
     }
 
@@ -306,9 +304,10 @@ impl ScanJob {
         // as an equal share, and a few keys more for small pages. With 256 partitions, even the one
         // with the lowest horizon then covers about its share of the page.
         let is_single = rest.len() == 1;
-        let keys = match is_single {
-            true => limit,
-            false => limit * 3 / (2 * usize::from(partitions_all)) + 4,
+        let keys = if is_single {
+            limit
+        } else {
+            limit * 3 / (2 * usize::from(partitions_all)) + 4
         };
         Ok(ScanJob {
             set: scan.set,
@@ -324,9 +323,10 @@ impl ScanJob {
             bytes_max: (scan.bytes_max as usize).min(BYTES_MAX),
             share: Share {
                 keys,
-                records: match is_single {
-                    true => keys + PASSED_MAX,
-                    false => 4 * keys + 64,
+                records: if is_single {
+                    keys + PASSED_MAX
+                } else {
+                    4 * keys + 64
                 },
                 extension: limit.saturating_sub(keys),
                 grouping,
@@ -414,9 +414,10 @@ impl ScanJob {
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
                 units = units.saturating_sub(cost(record));
-                match left.take(bucket.key_of(at), is_listed, 1) || units == 0 {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if left.take(bucket.key_of(at), is_listed, 1) || units == 0 {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 }
             };
             wanted.push(records::wanted(rows, range.reverse, guide));
@@ -498,9 +499,10 @@ impl ScanJob {
         let (mut corrupt, mut stop) = (None, None);
         let visitor = |row: &[u8], raw: Raw<&[u8]>| {
             let (key, record) = (bucket.key_of(row), *raw.unstripped());
-            let weight = match self.is_single {
-                true => 1 + Record::count_of(record) / PASSED_ITEMS,
-                false => 1,
+            let weight = if self.is_single {
+                1 + Record::count_of(record) / PASSED_ITEMS
+            } else {
+                1
             };
             *units = units.saturating_sub(cost(record));
             let (mut reason, mut is_listed) = (None, false);

@@ -39,9 +39,10 @@ impl<W> Replica<W> {
         strict: bool,
     ) -> Result<(), Refusal> {
         self.check_ready(vnode, strict)?;
-        match self.is_corrupt(vnode, bucket, key)? {
-            true => Err(Refusal::Corrupt("it is being repaired".to_owned())),
-            false => Ok(()),
+        if self.is_corrupt(vnode, bucket, key)? {
+            Err(Refusal::Corrupt("it is being repaired".to_owned()))
+        } else {
+            Ok(())
         }
     }
 
@@ -122,10 +123,11 @@ impl<W> Replica<W> {
         source: Source,
     ) -> Result<(Record, bool), Refusal> {
         let record = self.load_record(vnode, theirs.bucket, &theirs.key)?;
-        let incoming = match theirs.record.is_empty() {
-            true => Record::new(),
-            false => Record::decode(&theirs.record)
-                .map_err(|e| Refusal::Malformed(format!("cannot decode a received record: {e}")))?,
+        let incoming = if theirs.record.is_empty() {
+            Record::new()
+        } else {
+            Record::decode(&theirs.record)
+                .map_err(|e| Refusal::Malformed(format!("cannot decode a received record: {e}")))?
         };
         let before = record.clone();
         let record = self.apply(vnode, theirs.bucket, &theirs.key, record, &incoming, source)?;
@@ -184,9 +186,10 @@ impl<W> Replica<W> {
                 counter: *counter,
             };
             if record.find(dot).is_some() {
-                match intact {
-                    true => DotStatus::Live,
-                    false => DotStatus::LiveUnsure,
+                if intact {
+                    DotStatus::Live
+                } else {
+                    DotStatus::LiveUnsure
                 }
             } else if record.tombstones().contains(dot) || residual.contains(dot) {
                 DotStatus::Removed
@@ -228,16 +231,18 @@ impl<W> Replica<W> {
             let why = "the known dots of a read cannot be decoded".to_owned();
             return ReplicaReply::Refused(Refusal::Malformed(why));
         };
-        let record = match bytes.is_empty() {
-            true => Record::new(),
-            false => Record::decode(&bytes).expect("the record was just decoded"),
+        let record = if bytes.is_empty() {
+            Record::new()
+        } else {
+            Record::decode(&bytes).expect("the record was just decoded")
         };
         missing.subtract(record.tombstones());
         missing.subtract(&live_dots(&record));
         if missing.is_empty() {
-            return match read.digest_only {
-                true => ReplicaReply::Digest(record.digest().0),
-                false => ReplicaReply::Record(bytes),
+            return if read.digest_only {
+                ReplicaReply::Digest(record.digest().0)
+            } else {
+                ReplicaReply::Record(bytes)
             };
         }
         match self.seen_or_removed(read.vnode, read.bucket, &read.key, &missing) {

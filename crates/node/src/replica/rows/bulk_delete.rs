@@ -150,9 +150,10 @@ impl RecordDeletion {
             if units > 0 {
                 return ControlFlow::Continue(());
             }
-            next = match is_point {
-                true => Some([at, &[0]].concat()),
-                false => end_of(&keys::records_of(partition, bucket)),
+            next = if is_point {
+                Some([at, &[0]].concat())
+            } else {
+                end_of(&keys::records_of(partition, bucket))
             };
             ControlFlow::Break(())
         });

@@ -175,8 +175,9 @@ pub(crate) fn unreadable(error: &StorageError) -> Refusal {
 
 /// Encodes a record for another node. An empty record becomes no bytes.
 pub(crate) fn encoded(record: &Record) -> Bytes {
-    match record.is_empty() {
-        true => Bytes::new(),
-        false => record.encode(),
+    if record.is_empty() {
+        Bytes::new()
+    } else {
+        record.encode()
     }
 }

@@ -65,9 +65,10 @@ impl Written {
             overwritten: change.overwritten,
             record,
             may_show: true,
-            replies: match change.replies.is_empty() {
-                true => Bytes::new(),
-                false => Reply::encode(&change.replies),
+            replies: if change.replies.is_empty() {
+                Bytes::new()
+            } else {
+                Reply::encode(&change.replies)
             },
         }
     }
@@ -94,9 +95,10 @@ impl<W> Replica<W> {
         for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(&made) {
             let Some(dot) = *last_dot else { continue };
             let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
-            match needs_dot_ranges(record, role) {
-                true => self.dot_cache.insert(&at, dot),
-                false => self.dot_cache.update(&at, dot),
+            if needs_dot_ranges(record, role) {
+                self.dot_cache.insert(&at, dot);
+            } else {
+                self.dot_cache.update(&at, dot);
             }
         }
         Ok(made.into_iter().map(|(change, _)| change).collect())
@@ -128,9 +130,12 @@ impl<W> Replica<W> {
                     }
                     Ok((change, last_dot))
                 });
-            let (change, last_dot) = change.map_err(|refusal| match is_one {
-                true => refusal,
-                false => refusal.of_key(&key.bucket_name, &String::from_utf8_lossy(&key.key)),
+            let (change, last_dot) = change.map_err(|refusal| {
+                if is_one {
+                    refusal
+                } else {
+                    refusal.of_key(&key.bucket_name, &String::from_utf8_lossy(&key.key))
+                }
             })?;
             if !change.replies.is_empty() {
                 steps += change.steps;
@@ -173,18 +178,20 @@ impl<W> Replica<W> {
         let now_ms = self.wall_clock.now_ms;
         let (no_record, no_dots) = (Record::new(), DotSet::new());
         let read = plan.read.as_ref().unwrap_or(&no_record);
-        let confirmed = match role == Role::Replica && !self.is_readable(write.vnode) {
-            true => self.confirmed_for_write(write.vnode, plan, record)?,
-            false => Cow::Borrowed(record),
+        let confirmed = if role == Role::Replica && !self.is_readable(write.vnode) {
+            self.confirmed_for_write(write.vnode, plan, record)?
+        } else {
+            Cow::Borrowed(record)
         };
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.builds_on_read(&plan.write.action) {
             self.refuse_late(write.vnode, plan, role, record, read)?;
         }
-        let record = match plan.builds_on_confirmed() {
-            true => &*confirmed,
-            false => record,
+        let record = if plan.builds_on_confirmed() {
+            &*confirmed
+        } else {
+            record
         };
         // A full disk accepts marks, so clients could fill its reserve with those of absent keys.
         let marks_absent = plan.has_several_regions && !self.is_full();
@@ -196,9 +203,10 @@ impl<W> Replica<W> {
         if plan.write.counts() {
             generator.prepare_to_count(role);
         }
-        let random = match kind.has_commands {
-            true => self.rng.random(),
-            false => 0,
+        let random = if kind.has_commands {
+            self.rng.random()
+        } else {
+            0
         };
         // Commands and writes to expired values read only because this replica may be behind. If it
         // is not, they send their change as usual, and not the whole record. A replica that is
@@ -240,9 +248,10 @@ impl<W> Replica<W> {
         let mut next_dot = || {
             let dot = generator.next_dot(&mut self.rng);
             // For a further dot of this write, the previous counter belongs to the same key.
-            match last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
-                true => self.dot_cache.range(&at, dot),
-                false => DotRange::single(dot),
+            if last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
+                self.dot_cache.range(&at, dot)
+            } else {
+                DotRange::single(dot)
             }
         };
         let change = plan.rules.change(&plan.write, inputs, &mut next_dot);

@@ -70,13 +70,14 @@ fn check(
     }
     let nothing = CausalContext::default();
     let is_unchanged = rules.is_unchanged(record, context.unwrap_or(&nothing), now_ms);
-    match is_unchanged.map_err(corrupt)? {
-        true => Ok(()),
-        false => Err(Refusal::ConditionFailed(
+    if is_unchanged.map_err(corrupt)? {
+        Ok(())
+    } else {
+        Err(Refusal::ConditionFailed(
             "the key has changed in the meantime: read it again, and write with the context of \
              that answer"
                 .to_owned(),
-        )),
+        ))
     }
 }
 

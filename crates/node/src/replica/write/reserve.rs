@@ -64,9 +64,10 @@ impl<W> Replica<W> {
 
     /// Like [`Replica::check_room`], for values of this bucket.
     pub(crate) fn check_room_in(&self, bucket: BucketId) -> Result<(), Refusal> {
-        match is_own_bucket(bucket) {
-            true => self.check_backlog(),
-            false => self.check_room(),
+        if is_own_bucket(bucket) {
+            self.check_backlog()
+        } else {
+            self.check_room()
         }
     }
 

@@ -68,9 +68,10 @@ impl Distant {
             self.under_way.push_back((now.after(takes), envelope));
         }
         for (at, envelope) in std::mem::take(&mut self.under_way) {
-            match at <= now {
-                true => self.c.arrive(envelope),
-                false => self.under_way.push_back((at, envelope)),
+            if at <= now {
+                self.c.arrive(envelope);
+            } else {
+                self.under_way.push_back((at, envelope));
             }
         }
         for at in 0..self.c.nodes.len() {

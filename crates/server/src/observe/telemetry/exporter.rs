@@ -128,9 +128,10 @@ impl Worker {
                     .trace_signal
                     .send(&otlp::traces(&self.resource, &batch));
                 let counters = &self.metrics.spans;
-                let counter = match is_sent {
-                    true => &counters.spans_exported,
-                    false => &counters.spans_dropped,
+                let counter = if is_sent {
+                    &counters.spans_exported
+                } else {
+                    &counters.spans_dropped
                 };
                 counter.inc_by(batch.len() as u64);
             }

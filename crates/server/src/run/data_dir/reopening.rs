@@ -63,9 +63,10 @@ impl ReopenBackoff {
     }
 
     fn recent_retries(&self) -> u32 {
-        match self.opened.elapsed() > STABLE_AFTER {
-            true => 0,
-            false => self.retries,
+        if self.opened.elapsed() > STABLE_AFTER {
+            0
+        } else {
+            self.retries
         }
     }
 

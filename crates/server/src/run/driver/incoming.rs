@@ -125,9 +125,10 @@ impl Driver {
                 self.keep_readable(name, &mut body);
                 let access = &self.config.access;
                 let requests_max = self.config.frontends.limits.client_requests_max();
-                let allowed = match self.pending.of_connection(id) < requests_max {
-                    true => access.authorize_client(name, &mut header, &body),
-                    false => Err(Refusal::Overloaded),
+                let allowed = if self.pending.of_connection(id) < requests_max {
+                    access.authorize_client(name, &mut header, &body)
+                } else {
+                    Err(Refusal::Overloaded)
                 };
                 if let Err(refusal) = allowed {
                     if refusal == Refusal::Overloaded {

@@ -41,9 +41,10 @@ impl Driver {
                 self.is_roster_stale = true;
             }
         }
-        match missing.is_empty() {
-            true => self.input(input),
-            false => self.deferred.push((missing, now + DEFER_TIME_MAX, input)),
+        if missing.is_empty() {
+            self.input(input);
+        } else {
+            self.deferred.push((missing, now + DEFER_TIME_MAX, input));
         }
     }
 

@@ -35,9 +35,12 @@ mod tests {
     fn a_stall_during_a_reading_causes_no_skew() {
         for stall_at in 0..3 * READINGS {
             let calls = Cell::new(0);
-            let elapsed_us = || match calls.replace(calls.get() + 1) < stall_at {
-                true => 100,
-                false => 900_800,
+            let elapsed_us = || {
+                if calls.replace(calls.get() + 1) < stall_at {
+                    100
+                } else {
+                    900_800
+                }
             };
             let wall = || Some(Duration::from_micros(5_000_500 + elapsed_us()));
             let (now, clock_ms) = read(|| Time(elapsed_us()), wall);

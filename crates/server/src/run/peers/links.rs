@@ -209,9 +209,10 @@ async fn keep_dialled(
             tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(spread)).await;
             // A peer that probably runs does not queue behind the dead ones.
             let is_recent = was_connected && away_since.elapsed() < RECENT_LOSS;
-            match is_recent || transport.address_of(peer.id).is_some() {
-                true => None,
-                false => redials.permits.acquire().await.ok(),
+            if is_recent || transport.address_of(peer.id).is_some() {
+                None
+            } else {
+                redials.permits.acquire().await.ok()
             }
         };
         permit = tokio::select! {

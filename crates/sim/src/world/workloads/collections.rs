@@ -149,9 +149,10 @@ impl Collections {
             }
         }
         let sum = rest.first().map_or("0", String::as_str);
-        match (least..=most).any(|tenths| (tenths as f64 / 10.0).to_string() == sum) {
-            true => Ok(()),
-            false => Err(format!("from {least} to {most} tenths were added")),
+        if (least..=most).any(|tenths| (tenths as f64 / 10.0).to_string() == sum) {
+            Ok(())
+        } else {
+            Err(format!("from {least} to {most} tenths were added"))
         }
     }
 
@@ -178,9 +179,10 @@ impl Collections {
             }
         }
         missing.retain(|_, push| push.is_done());
-        match missing.len() <= unknown {
-            true => Ok(()),
-            false => Err(format!("{unknown} pops cannot have taken {missing:?}")),
+        if missing.len() <= unknown {
+            Ok(())
+        } else {
+            Err(format!("{unknown} pops cannot have taken {missing:?}"))
         }
     }
 
@@ -239,9 +241,10 @@ impl Collections {
         } else {
             self.check_sum(key, rest, world.keeps_all_data())?;
         }
-        match self.is_calm || is_healthy(world) {
-            true => self.check_regions(key, rest),
-            false => Ok(()),
+        if self.is_calm || is_healthy(world) {
+            self.check_regions(key, rest)
+        } else {
+            Ok(())
         }
     }
 }

@@ -118,9 +118,10 @@ impl Combinations {
             },
             _ => Operation::Increment(rng.random_range(-1..5)),
         };
-        let elements = match rng.random_bool(0.7) {
-            true => (vec![text.clone()], Vec::new()),
-            false => (Vec::new(), vec![text.clone()]),
+        let elements = if rng.random_bool(0.7) {
+            (vec![text.clone()], Vec::new())
+        } else {
+            (Vec::new(), vec![text.clone()])
         };
         let (add, remove) = elements;
         match kind {

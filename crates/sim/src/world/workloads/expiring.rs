@@ -93,9 +93,10 @@ impl Expiring {
         let is_long = is_long(seed);
         (rng.random_bool(1.0 / 3.0) || is_long).then(|| Expiring {
             sloppy: rng.random_bool(0.3),
-            gap_us: match is_long {
-                true => 400_000,
-                false => [30_000, 200_000][rng.random_range(0..2)],
+            gap_us: if is_long {
+                400_000
+            } else {
+                [30_000, 200_000][rng.random_range(0..2)]
             },
             key_us: if is_long { 2 * LONG_US } else { KEY_US },
             after_faults_us: if is_long { LONG_US } else { AFTER_FAULTS_US },
@@ -151,18 +152,20 @@ impl Expiring {
         op.lasts = may_last && rng.random_bool(0.1);
         // An extension may be lost after two newer values. So if a value may last, there is time
         // for one newer value, and not for two.
-        let ttl_ms = match may_last {
-            true => rng.random_range(7 * TTL_MS..9 * TTL_MS),
-            false => rng.random_range(TTL_MS..3 * TTL_MS),
+        let ttl_ms = if may_last {
+            rng.random_range(7 * TTL_MS..9 * TTL_MS)
+        } else {
+            rng.random_range(TTL_MS..3 * TTL_MS)
         };
         if rng.random_bool(0.5) {
             // A node that is cut off can do this alone.
             let alone = rng.random_bool(0.5).then_some(Quorum::Count(1));
             (options.r, options.w) = (alone, alone);
             let ms = if op.lasts { YEARS_MS } else { ttl_ms };
-            let lifetime = match may_last || rng.random_bool(0.5) {
-                true => Lifetime::MsAtLeast(ms),
-                false => Lifetime::Ms(ms),
+            let lifetime = if may_last || rng.random_bool(0.5) {
+                Lifetime::MsAtLeast(ms)
+            } else {
+                Lifetime::Ms(ms)
             };
             return write(key, op, Action::Expire(lifetime), options);
         }
@@ -216,9 +219,10 @@ impl Expiring {
         for write in done() {
             let Some(text) = &write.op.adds else { continue };
             // An earlier write can win within the clock skew, but only with a higher timestamp.
-            let skew_us = match self.outranked.contains(text.as_bytes()) {
-                true => SKEW_US,
-                false => 0,
+            let skew_us = if self.outranked.contains(text.as_bytes()) {
+                SKEW_US
+            } else {
+                0
             };
             let is_later =
                 |other: &Sent<Op>| other.end + skew_us >= write.start && other.start != write.start;

@@ -77,9 +77,10 @@ impl Workload for Flood {
         );
         self.sent_at.push(world.now);
         self.puts[second].0 += 1;
-        let rate = match OVERLOAD.contains(&second) {
-            true => 5 * CAPACITY,
-            false => CAPACITY / 4,
+        let rate = if OVERLOAD.contains(&second) {
+            5 * CAPACITY
+        } else {
+            CAPACITY / 4
         };
         let gap_us = world.rng.random_range(0..=2_000_000 / rate);
         world.plan(gap_us, Happening::Begin(CALLERS, 0));

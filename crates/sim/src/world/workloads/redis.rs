@@ -138,9 +138,10 @@ impl RedisClients {
     pub(super) fn draw(seed: u64, is_calm: bool, counts_fast: bool) -> Option<Self> {
         let mut rng = stream(seed, 7);
         (rng.random_bool(1.0 / 3.0) || counts_fast).then(|| RedisClients {
-            gap_us: match counts_fast {
-                true => 10_000,
-                false => [20_000, 150_000][rng.random_range(0..2)],
+            gap_us: if counts_fast {
+                10_000
+            } else {
+                [20_000, 150_000][rng.random_range(0..2)]
             },
             counts_fast,
             log: Log::new(CALLERS),
@@ -381,9 +382,10 @@ impl RedisClients {
             read_fallback: false,
             wrote_fallback: false,
         };
-        let timeout_ms = match op.must_succeed {
-            true => TIMEOUT_MS_MAX,
-            false => draw_timeout_ms(&mut self.rng),
+        let timeout_ms = if op.must_succeed {
+            TIMEOUT_MS_MAX
+        } else {
+            draw_timeout_ms(&mut self.rng)
         };
         let is_script = key.starts_with("script");
         let end = self.log.send(world, node, timeout_ms, key, op, request);

@@ -207,14 +207,15 @@ impl Workload for Transfers {
             return;
         }
         let rng = &mut self.rng;
-        let (task, tag, gap_us) = match self.log.sent.iter().any(Sent::is_done) {
-            false => (CreateBucket, String::new(), CREATE_US),
-            true => (
+        let (task, tag, gap_us) = if self.log.sent.iter().any(Sent::is_done) {
+            (
                 [Multi, Script, Watch, Watch, Mget, ReadingScript][rng.random_range(0..6)],
                 format!("t{}", world.now / TAG_US),
                 // Tasks come in bursts, so that they overlap.
                 [500, 2_000, 5_000, 400_000][rng.random_range(0..4)],
-            ),
+            )
+        } else {
+            (CreateBucket, String::new(), CREATE_US)
         };
         let takes_reservation = matches!(task, Script | ReadingScript) && rng.random_bool(0.3);
         let op = Op {

@@ -177,9 +177,10 @@ fn is_linearizable(clients: &[Vec<Event>]) -> bool {
     steps.sort_by_key(|(time, ..)| *time);
     let mut tester = LinearizabilityTester::new(Model::default());
     for (_, client, event, returns) in steps {
-        let step = match returns {
-            false => tester.on_invoke(client, event.op),
-            true => tester.on_return(client, event.outcome.clone()),
+        let step = if returns {
+            tester.on_return(client, event.outcome.clone())
+        } else {
+            tester.on_invoke(client, event.op)
         };
         step.expect("each client runs one operation at a time");
     }

@@ -135,10 +135,11 @@ fn set(key: &Key, events: &[Event], element: i64, is_present: bool) -> Option<&'
         return Some(INVENTED);
     }
     let last = writes().rfind(|write| write.is_ok())?;
-    match last.op == add {
-        true => (!is_present && !is_unknown(remove)).then_some(LOST),
+    if last.op == add {
+        (!is_present && !is_unknown(remove)).then_some(LOST)
+    } else {
         // A sloppy removal may miss the element.
-        false => (is_present && key.is_strict && !is_unknown(add)).then_some(BACK),
+        (is_present && key.is_strict && !is_unknown(add)).then_some(BACK)
     }
 }
 

@@ -144,9 +144,10 @@ impl<'a> Schedule<'a> {
     fn inject(&mut self, fault: Fault, primaries: &[u16]) -> String {
         let (rng, network) = (&mut self.rng, self.network);
         let node = rng.random_range(1..=NODES);
-        let timeout = match rng.random_bool(0.3) {
-            true => IDLE_TIMEOUT,
-            false => Duration::from_millis(*TIMEOUTS_MS.choose(rng).unwrap()),
+        let timeout = if rng.random_bool(0.3) {
+            IDLE_TIMEOUT
+        } else {
+            Duration::from_millis(*TIMEOUTS_MS.choose(rng).unwrap())
         };
         let stall = timeout.mul_f64(rng.random_range(0.5..1.5));
         let outage = Duration::from_millis(rng.random_range(2_000..3_500));

@@ -87,11 +87,12 @@ pub(crate) async fn respond(
     });
     let text = |text: &'static str| stream::iter([Bytes::from_static(text.as_bytes())]);
     let whole = text("{\"results\":[").chain(results).chain(text("\n]}\n"));
-    Ok(match has_values {
-        true => json_response(whole),
+    Ok(if has_values {
+        json_response(whole)
+    } else {
         // The results are small. All writes are executed before the client sees a status, because
         // some clients close the connection then.
-        false => json_response(stream::iter(whole.collect::<Vec<Bytes>>().await)),
+        json_response(stream::iter(whole.collect::<Vec<Bytes>>().await))
     })
 }
 
@@ -121,9 +122,10 @@ async fn together(
     let answers = match answer {
         Answer::Keys(answers) => answers,
         failure => {
-            let operation = match operations.contains(&Operation::Change) {
-                true => Operation::Change,
-                false => Operation::Put,
+            let operation = if operations.contains(&Operation::Change) {
+                Operation::Change
+            } else {
+                Operation::Put
             };
             return extras.attach(Err(answers::failure(operation, failure)));
         }

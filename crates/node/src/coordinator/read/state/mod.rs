@@ -339,9 +339,10 @@ impl ReadState {
     /// Notes that a replica is asked, and returns the message for it.
     fn ask(&mut self, now: Time, node: NodeId, digest_only: bool) -> Ask {
         let repeats = self.asked.get(&node).map_or(0, |asked| asked.repeats);
-        let hinted_dots = match self.fallbacks.has(node) {
-            true => DotSet::new(),
-            false => self.hinted_dots(),
+        let hinted_dots = if self.fallbacks.has(node) {
+            DotSet::new()
+        } else {
+            self.hinted_dots()
         };
         let asked = AskedReplica {
             whole: !digest_only,
@@ -497,9 +498,10 @@ impl ReadState {
             let shown = self.used_part(node, record);
             ignores_part |= matches!(shown, Cow::Owned(_));
             // Most reads have one record, which may be large.
-            match merged.is_empty() {
-                true => merged = shown,
-                false => _ = merged.to_mut().merge(&shown),
+            if merged.is_empty() {
+                merged = shown;
+            } else {
+                _ = merged.to_mut().merge(&shown);
             }
         }
         let mut repairs = Vec::new();
@@ -551,9 +553,10 @@ impl ReadState {
         let heard: Vec<NodeId> = heard.map(|(node, _)| *node).collect();
         let primaries = heard.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
         let (r, pr) = (self.needed.r.needed(), self.needed.pr.needed());
-        let (needed, answered) = match primaries < pr && heard.len() as u32 >= r {
-            true => (pr, primaries),
-            false => (r, heard.len() as u32),
+        let (needed, answered) = if primaries < pr && heard.len() as u32 >= r {
+            (pr, primaries)
+        } else {
+            (r, heard.len() as u32)
         };
         Answer::QuorumTimeout(QuorumTimeout {
             needed,

@@ -113,12 +113,13 @@ impl ReadState {
             // one of these replicas never had the value, the value was not deleted, and a replica
             // that has not replied may still have it. If all replicas have replied, one report is
             // enough, because no other replica can be asked.
-            let deleted = match primaries.len() < all {
-                true => reports.reduce(|one, other| one.intersection(&other)),
-                false => reports.reduce(|mut one, other| {
+            let deleted = if primaries.len() < all {
+                reports.reduce(|one, other| one.intersection(&other))
+            } else {
+                reports.reduce(|mut one, other| {
                     one.join(&other);
                     one
-                }),
+                })
             };
             // The read shows a value that any reply has, even with an outdated expiry time.
             let mut deleted = deleted.unwrap_or_default();

@@ -15,9 +15,10 @@ pub(crate) fn all() -> Vec<(String, Message)> {
     let refusals = client::refusals();
     let mut all = Vec::new();
     for (name, request) in client::requests() {
-        let header = match name.ends_with("bare") {
-            true => Header::default(),
-            false => header.clone(),
+        let header = if name.ends_with("bare") {
+            Header::default()
+        } else {
+            header.clone()
         };
         let message = Message::Request(id, header, request);
         all.push((format!("request/{name}"), message));

@@ -204,9 +204,10 @@ impl Watch {
         if !self.is_ready {
             self.report(world, "it never became ready");
         }
-        let name = match self.listener.listens {
-            true => "watch: with notifications",
-            false => "watch: by the timer",
+        let name = if self.listener.listens {
+            "watch: with notifications"
+        } else {
+            "watch: by the timer"
         };
         *world.accidents.entry(name).or_default() += 1;
     }
