@@ -311,13 +311,12 @@ async fn write(
         let is_refused = matches!(error, ClientError::Refused { .. }) && !error.is_retryable();
         if is_refused {
             let siblings = content.siblings();
-            match drop_expired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
-                true if content.siblings() == siblings => {}
-                true => continue,
-                false => return Ok(Outcome::Expired),
+            if !drop_expired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
+                return Ok(Outcome::Expired);
             }
-        }
-        if is_refused {
+            if content.siblings() != siblings {
+                continue;
+            }
             return Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {error}")));
         }
         let what = format!("cannot write '{key}' of '{bucket}'");

@@ -133,11 +133,14 @@ impl LayoutProgress {
                     id,
                     name: spec.map_or_else(String::new, |spec| spec.name.clone()),
                     machine: spec.map_or("", |spec| spec.machine_name()).to_owned(),
-                    part: match newest.node(id).is_some() {
-                        _ if live.is_dead(id) => LayoutPart::Dead,
-                        false => LayoutPart::Leaves,
-                        true if is_old => LayoutPart::Stays,
-                        true => LayoutPart::Joins,
+                    part: if live.is_dead(id) {
+                        LayoutPart::Dead
+                    } else if newest.node(id).is_none() {
+                        LayoutPart::Leaves
+                    } else if is_old {
+                        LayoutPart::Stays
+                    } else {
+                        LayoutPart::Joins
                     },
                     bootstrap_partitions: told.map(|told| told.maintenance.bootstrap_partitions),
                     bootstrap_partitions_done: told

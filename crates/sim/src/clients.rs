@@ -389,10 +389,12 @@ impl Client {
                     ttl_us: Some(ttl_ms * 1_000).filter(|_| ttl_ms < YEARS_MS),
                     only_later,
                 });
-                let lifetime = match rng.random_bool(0.2) && ttl_ms == YEARS_MS {
-                    true => Lifetime::Unlimited,
-                    false if only_later => Lifetime::MsAtLeast(ttl_ms),
-                    false => Lifetime::Ms(ttl_ms),
+                let lifetime = if rng.random_bool(0.2) && ttl_ms == YEARS_MS {
+                    Lifetime::Unlimited
+                } else if only_later {
+                    Lifetime::MsAtLeast(ttl_ms)
+                } else {
+                    Lifetime::Ms(ttl_ms)
                 };
                 Request::Write(Write {
                     keys: vec![write_key(Action::Expire(lifetime))],
@@ -617,13 +619,13 @@ impl Client {
             2 => shown.iter().rev().take(2).cloned().collect(),
             _ => shown.last().cloned().into_iter().collect(),
         };
-        Some(match named.is_empty() {
-            true if rng.random_bool(0.3) => (Condition::Present, protocol::Condition::Present),
-            true => (Condition::Absent, protocol::Condition::Absent),
-            false => {
-                let (values, dots) = named.into_iter().unzip();
-                (Condition::One(values), protocol::Condition::Dots(dots))
-            }
+        Some(if !named.is_empty() {
+            let (values, dots) = named.into_iter().unzip();
+            (Condition::One(values), protocol::Condition::Dots(dots))
+        } else if rng.random_bool(0.3) {
+            (Condition::Present, protocol::Condition::Present)
+        } else {
+            (Condition::Absent, protocol::Condition::Absent)
         })
     }
 

@@ -76,10 +76,14 @@ fn uuid(text: &str) -> Option<u128> {
     }
     let mut digits = String::with_capacity(32);
     for (i, c) in text.char_indices() {
-        match dashes.contains(&i) {
-            true if c == '-' => {}
-            false if c.is_ascii_hexdigit() => digits.push(c),
-            _ => return None,
+        if dashes.contains(&i) {
+            if c != '-' {
+                return None;
+            }
+        } else if c.is_ascii_hexdigit() {
+            digits.push(c);
+        } else {
+            return None;
         }
     }
     u128::from_str_radix(&digits, 16).ok()

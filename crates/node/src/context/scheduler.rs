@@ -233,10 +233,12 @@ impl Scheduler {
             self.deferral.advance(now, elapsed);
             let (all, late) = std::mem::take(&mut self.samples);
             let is_unused = now.since(self.shared.ready_at) > INTERVAL;
-            self.share_percent = match late * LATE_RATIO > all {
-                true => self.share_percent.div_ceil(2),
-                false if is_unused => (self.share_percent + 1).min(SHARE_PERCENT_INITIAL),
-                false => (self.share_percent + 1).min(SHARE_PERCENT_MAX),
+            self.share_percent = if late * LATE_RATIO > all {
+                self.share_percent.div_ceil(2)
+            } else if is_unused {
+                (self.share_percent + 1).min(SHARE_PERCENT_INITIAL)
+            } else {
+                (self.share_percent + 1).min(SHARE_PERCENT_MAX)
             };
         }
     }

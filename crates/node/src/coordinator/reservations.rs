@@ -80,10 +80,13 @@ impl Coordinator {
             let has_room = held.waiting.len() < WAITING_MAX
                 && self.bytes_in_flight + request.bytes()
                     <= cx.config.limits.requests_bytes_max / 4;
-            return match number == Some(held.number) {
-                true if request.is_write() => Access::Releases(held.timer.1),
-                false if has_time && has_room => Access::Blocked,
-                _ => Access::Granted,
+            let is_holder = number == Some(held.number);
+            return if is_holder && request.is_write() {
+                Access::Releases(held.timer.1)
+            } else if !is_holder && has_time && has_room {
+                Access::Blocked
+            } else {
+                Access::Granted
             };
         }
         // Writes that wait for ownership may already have waited for a reservation. A new one would

@@ -160,13 +160,14 @@ impl Proposer {
         }
         let left = self.acceptors.len() - self.lost.len();
         let may_retry = self.is_too_early && self.rounds < ROUNDS_MAX;
-        match left >= self.needed {
-            true => Next::Wait,
-            // Wait for the remaining nodes first. This also gives the disks of all nodes time
-            // before the next round.
-            false if may_retry && left > self.agreed.len() => Next::Wait,
-            false if may_retry => Next::Retry,
-            false => Next::Fail,
+        // A retry waits for the remaining nodes first. This also gives the disks of all nodes time
+        // before the next round.
+        if left >= self.needed || (may_retry && left > self.agreed.len()) {
+            Next::Wait
+        } else if may_retry {
+            Next::Retry
+        } else {
+            Next::Fail
         }
     }
 

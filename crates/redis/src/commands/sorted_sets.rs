@@ -301,10 +301,12 @@ fn zadd(draft: &mut Draft, arguments: Arguments<'_>, incr: bool) -> Result<Reply
     }
     draft.check_growth(present.len() + added, bytes)?;
     draft.bytes = bytes;
-    let (mut reply, change) = match options.incr {
-        true => (Reply::Nil, FieldChange::AddedToScore(given[0].1)),
-        false if options.ch => (Reply::count(changed), FieldChange::Assigned),
-        false => (Reply::count(added), FieldChange::Assigned),
+    let (mut reply, change) = if options.incr {
+        (Reply::Nil, FieldChange::AddedToScore(given[0].1))
+    } else if options.ch {
+        (Reply::count(changed), FieldChange::Assigned)
+    } else {
+        (Reply::count(added), FieldChange::Assigned)
     };
     for (name, score) in scores {
         let value = draft.value_or(RedisValue::SortedSet(BTreeMap::new()));

@@ -181,10 +181,13 @@ fn unavailable(
             let on_machine: Vec<&NodeOverview> = on_machine.collect();
             let is_lost = on_machine.iter().all(|node| node.state == NodeState::Down);
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
-            let what = match is_lost && names.len() > 1 {
-                true if names[0] != node.name => return None,
-                true => format!("Machine {} ({} nodes)", node.machine, names.len()),
-                false => node.name.clone(),
+            let what = if is_lost && names.len() > 1 {
+                if names[0] != node.name {
+                    return None;
+                }
+                format!("Machine {} ({} nodes)", node.machine, names.len())
+            } else {
+                node.name.clone()
             };
             Some(format!(
                 "{what} does not answer {asked}: check whether it runs, and whether UDP {} is \

@@ -195,10 +195,12 @@ impl World {
             }
             Accident::Corruption if self.corrupt_hint(victim) => "corrupt hint",
             Accident::RecordLoss | Accident::Corruption => {
-                match self.corrupt_or_lose_record(victim, accident) {
-                    true if accident == Accident::Corruption => "corrupt record",
-                    true => "lost record",
-                    false => "nothing to lose",
+                if !self.corrupt_or_lose_record(victim, accident) {
+                    "nothing to lose"
+                } else if accident == Accident::Corruption {
+                    "corrupt record"
+                } else {
+                    "lost record"
                 }
             }
             Accident::LoseUnsyncedData => {
@@ -232,10 +234,12 @@ impl World {
 
     /// The free space of a node's disk. During faults, every other full node has no reserve left.
     pub(super) fn disk_free_bytes(&self, i: usize) -> u64 {
-        match self.slots[i].full {
-            true if !self.healing && i.is_multiple_of(2) => 0,
-            true => DISK_RESERVE_BYTES - 1,
-            false => 2 * DISK_RESERVE_BYTES,
+        if !self.slots[i].full {
+            2 * DISK_RESERVE_BYTES
+        } else if !self.healing && i.is_multiple_of(2) {
+            0
+        } else {
+            DISK_RESERVE_BYTES - 1
         }
     }
 

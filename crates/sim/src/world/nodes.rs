@@ -112,18 +112,19 @@ impl World {
                     _ if self.profile.focus == Some(Focus::LateMerges) => Duration::from_secs(25),
                     _ => timeout_max,
                 },
-                scrub_interval: Duration::from_secs(match self.profile.losses {
-                    _ if is_long => 300,
+                scrub_interval: Duration::from_secs(if is_long {
+                    300
+                } else if !self.profile.losses {
+                    10
+                } else if self
+                    .cold_reads
+                    .as_ref()
+                    .is_some_and(|cold| cold.slows_down_scrubs())
+                {
                     // With a shorter interval, the node would never be idle.
-                    true if self
-                        .cold_reads
-                        .as_ref()
-                        .is_some_and(|cold| cold.slows_down_scrubs()) =>
-                    {
-                        5
-                    }
-                    true => 2,
-                    false => 10,
+                    5
+                } else {
+                    2
                 }),
                 deferral_max: match self.profile.mutant {
                     Some(Mutant::DeferNothing) => Duration::ZERO,

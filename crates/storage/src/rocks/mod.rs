@@ -446,10 +446,12 @@ impl Storage for Rocks {
         while let Some((key, value)) = stored.item() {
             // An unwritten range delete may cover millions of entries, so seek past them.
             if let Some(range) = deleted.iter().find(|one| one.start <= key && one.end > key) {
-                match reverse {
-                    true if range.start == key => stored.prev(),
-                    true => stored.seek_for_prev(&range.start),
-                    false => stored.seek(&range.end),
+                if !reverse {
+                    stored.seek(&range.end);
+                } else if range.start == key {
+                    stored.prev();
+                } else {
+                    stored.seek_for_prev(&range.start);
                 }
                 continue;
             }

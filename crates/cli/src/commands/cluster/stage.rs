@@ -240,13 +240,11 @@ impl Revert {
             };
             let mut reverted = Vec::new();
             for name in names {
-                match Staged::revert(&client, &name).await? {
-                    true => reverted.push(name),
-                    // Another operator has removed or applied the change meanwhile.
-                    false if is_all => {}
-                    false => {
-                        return Err(Failure::NotFound(format!("nothing is staged for {name}")));
-                    }
+                // With `is_all`, another operator may have removed or applied the change meanwhile.
+                if Staged::revert(&client, &name).await? {
+                    reverted.push(name);
+                } else if !is_all {
+                    return Err(Failure::NotFound(format!("nothing is staged for {name}")));
                 }
             }
             Ok(reverted)

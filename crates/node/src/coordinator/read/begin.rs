@@ -63,9 +63,11 @@ fn check_readable(cx: &NodeContext, target: &Target, needed: &ReadTerms) -> Resu
     if !met(&needed.pr) {
         cx.check_reachable(&needed.pr)?;
     }
-    match needed.sloppy {
-        _ if met(&needed.r) => Ok(()),
-        true => cx.check_reachable_sloppy(target, &needed.r),
-        false => cx.check_reachable(&needed.r),
+    if met(&needed.r) {
+        Ok(())
+    } else if needed.sloppy {
+        cx.check_reachable_sloppy(target, &needed.r)
+    } else {
+        cx.check_reachable(&needed.r)
     }
 }

@@ -318,11 +318,12 @@ impl WriteState {
         let w = self.fallbacks.quorum_state(&self.terms.w, has, failed);
         // The replica that takes ownership next reads from primaries. So fallbacks count for an
         // exclusive write only if the primaries cannot meet its quorum.
-        let w = match self.prefers_primaries {
-            true if self.terms.w.quorum_state(has, failed) == QuorumState::Pending => {
-                QuorumState::Pending
-            }
-            _ => w,
+        let awaits_primaries = self.prefers_primaries
+            && self.terms.w.quorum_state(has, failed) == QuorumState::Pending;
+        let w = if awaits_primaries {
+            QuorumState::Pending
+        } else {
+            w
         };
         let pw = self.terms.pw.quorum_state(has, failed);
         // A replica that acknowledged without a sync will not report the sync later.

@@ -106,16 +106,18 @@ impl KeyRange {
 
     /// The part after this key, in the order of the listing.
     pub(crate) fn after(self, key: &[u8]) -> KeyRange {
-        match self.reverse {
-            true if self.to.as_ref().is_none_or(|to| *key < **to) => KeyRange {
+        if self.reverse && self.to.as_ref().is_none_or(|to| *key < **to) {
+            KeyRange {
                 to: Some(Bytes::copy_from_slice(key)),
                 ..self
-            },
-            false if *key >= *self.from => KeyRange {
+            }
+        } else if !self.reverse && *key >= *self.from {
+            KeyRange {
                 from: successor(key),
                 ..self
-            },
-            _ => self,
+            }
+        } else {
+            self
         }
     }
 
@@ -141,16 +143,18 @@ impl KeyRange {
 
     /// The part that ends with this key, in the order of the listing.
     pub(crate) fn up_to(self, key: &[u8]) -> KeyRange {
-        match self.reverse {
-            true if *key > *self.from => KeyRange {
+        if self.reverse && *key > *self.from {
+            KeyRange {
                 from: Bytes::copy_from_slice(key),
                 ..self
-            },
-            false if self.to.as_ref().is_none_or(|to| *key < **to) => KeyRange {
+            }
+        } else if !self.reverse && self.to.as_ref().is_none_or(|to| *key < **to) {
+            KeyRange {
                 to: Some(successor(key)),
                 ..self
-            },
-            _ => self,
+            }
+        } else {
+            self
         }
     }
 }

@@ -50,10 +50,12 @@ impl<W> Replica<W> {
     /// corrupt records. Set `strict` for a read that must not miss acknowledged writes (see
     /// [`Read::strict`]). Then [`Replica::answers_reads`] must be true as well.
     pub(crate) fn check_ready(&mut self, vnode: VnodeId, strict: bool) -> Result<(), Refusal> {
-        let why = match self.is_complete(vnode) {
-            false => "it has lost state or is new, and is copying data from the others",
-            true if strict && !self.answers_reads() => UNVERIFIED,
-            true => return Ok(()),
+        let why = if !self.is_complete(vnode) {
+            "it has lost state or is new, and is copying data from the others"
+        } else if strict && !self.answers_reads() {
+            UNVERIFIED
+        } else {
+            return Ok(());
         };
         Err(Refusal::Recovering(why.to_owned()))
     }

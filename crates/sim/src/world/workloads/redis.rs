@@ -406,13 +406,13 @@ impl RedisClients {
             }
             _ => (None, Bytes::new()),
         };
-        let operations = match key.starts_with("script") {
-            true => {
-                self.script.value_end = value_end;
-                count()
-            }
-            false if self.rng.random_bool(0.1) => return,
-            false => vec![command("INCR")],
+        let operations = if key.starts_with("script") {
+            self.script.value_end = value_end;
+            count()
+        } else if self.rng.random_bool(0.1) {
+            return;
+        } else {
+            vec![command("INCR")]
         };
         let write = KeyWrite {
             condition: Some(Condition::Unchanged),
