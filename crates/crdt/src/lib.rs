@@ -190,6 +190,13 @@ pub fn without_data(payload: &[u8]) -> Option<Bytes> {
     format_of(payload).without_data(payload)
 }
 
+/// Whether a replica may delete expired data of this record without asking other replicas.
+#[must_use]
+pub fn may_delete_data_alone(record: &Record) -> bool {
+    let mut values = record.live().iter().filter(|value| !value.is_expiry());
+    values.any(|value| without_data(&value.payload).is_some())
+}
+
 /// The record without the data of the `expired` items, for a kind whose replicas
 /// [confirm expiry](KindProperties::confirms_expiry). `None` for other kinds, or if this saves
 /// fewer than `saved_min` bytes.

@@ -258,18 +258,31 @@ fn a_redis_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
     restore_after_wrong_clocks(BucketKind::Redis);
 }
 
+/// n0 and n1 delete the data of an expired value. Then n2 returns, and exchanges with them.
+fn after_return_with_expired_data(kind: BucketKind) -> Cluster {
+    let mut c = with_large_value(kind);
+    c.pass(TTL + SKEW);
+    run_ahead(&mut c, 0);
+    assert_eq!(replicas_without_data(&c), [0, 1], "{kind}");
+    c.reconnect(2);
+    run_without_gc(&mut c);
+    c
+}
+
 /// n2 deletes its data instead. So the records are equal, and no later exchange sends them.
 #[test]
 fn a_replica_that_returns_does_not_refill_the_others_with_expired_data() {
-    for kind in KINDS {
-        let mut c = with_large_value(kind);
-        c.pass(TTL + SKEW);
-        run_ahead(&mut c, 0);
-        assert_eq!(replicas_without_data(&c), [0, 1], "{kind}");
-        c.reconnect(2);
-        run_without_gc(&mut c);
+    for kind in [BucketKind::Register, BucketKind::Lww] {
+        let c = after_return_with_expired_data(kind);
         assert_eq!(replicas_without_data(&c), [0, 1, 2], "{kind}");
     }
+}
+
+/// In a larger replica set, another replica may know an extension and lack a field.
+#[test]
+fn an_exchange_neither_deletes_nor_refills_the_data_of_an_expired_redis_value() {
+    let c = after_return_with_expired_data(BucketKind::Redis);
+    assert_eq!(replicas_without_data(&c), [0, 1]);
 }
 
 /// The value has expired, but the clock of another node may be behind.

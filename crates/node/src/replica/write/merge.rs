@@ -287,10 +287,12 @@ pub(crate) fn decode_changes(merge: &Merge) -> Result<Vec<Record>, Refusal> {
 /// Completes the merge of `own` and `incoming`, if one of them lacks data (decision 40). The data
 /// of an expired value stays deleted. Any other value keeps the data that the merge has restored.
 ///
-/// So a replica that returns does not refill the disks of the others, and an exchange makes both
-/// records equal. This replica refuses data as soon as it hides the value. It deletes its own data
-/// only when all clocks have passed the expiry time.
+/// So a replica that returns does not refill the disks of the others. This replica refuses data as
+/// soon as it hides the value. It deletes its own data only if its sweep may do the same. So it
+/// keeps the data of a Redis value, because a third replica may know an extension and need it.
 fn keep_data_deleted(merged: &mut Record, own: &Record, incoming: &Record, clock: WallClock) {
-    quorate_crdt::repeat_deletion(merged, incoming, clock.expired_up_to_ms);
+    if quorate_crdt::may_delete_data_alone(merged) {
+        quorate_crdt::repeat_deletion(merged, incoming, clock.expired_up_to_ms);
+    }
     quorate_crdt::repeat_deletion(merged, own, clock.now_ms);
 }
