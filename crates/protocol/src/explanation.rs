@@ -176,13 +176,11 @@ pub struct NodeStatus {
     /// The disk space that expired Redis values still take. `None` if there is none.
     pub expired_space: Option<ExpiredSpace>,
     /// The names of the first few [superseded](crate::Superseded) generations that were in use.
-    /// `None` if there is none.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub superseded: Option<Vec<String>>,
-    /// The ids of the unhealthy nodes that it knows of, each with the symptom as a sentence. `None`
-    /// if there is none.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub unhealthy: Option<Vec<(u64, String)>>,
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub superseded: Vec<String>,
+    /// The ids of the unhealthy nodes that it knows of, each with the symptom as a sentence.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub unhealthy: Vec<(u64, String)>,
     /// The ids of the peers that it monitors. `None` if it monitors all. An idle peer can be down
     /// without being in `unreachable`.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
@@ -190,13 +188,11 @@ pub struct NodeStatus {
     /// The rate limits of its bootstrap, with the operator's throttle.
     pub bootstrap_rates: Option<BootstrapRates>,
     /// The first few buckets that [stall the layout change](crate::Coverage::LastRegionRetiring).
-    /// `None` if there is none.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub leaving_buckets: Option<Vec<String>>,
-    /// The first few buckets [without replicas](crate::Coverage::NoReplicas). `None` if there is
-    /// none.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub uncovered_buckets: Option<Vec<String>>,
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub leaving_buckets: Vec<String>,
+    /// The first few buckets [without replicas](crate::Coverage::NoReplicas).
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub uncovered_buckets: Vec<String>,
 }
 
 /// How fast a node copies the data that a layout change gives it, in bytes per second.

@@ -108,13 +108,11 @@ pub struct LayoutChange {
     /// The nodes that have finished bootstrap: each has, for every vnode that it will hold, all
     /// data that the previous layouts had.
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
-    #[serde(with = "crate::node_set")]
     pub bootstrapped: NodeSet,
     /// The nodes that know that all nodes have finished bootstrap, and have handed over the vnodes
     /// that they lose. The previous layouts retire once this set contains all nodes of the live
     /// layouts, except dead ones.
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
-    #[serde(with = "crate::node_set")]
     pub handed_over: NodeSet,
 }
 
@@ -201,11 +199,9 @@ pub struct NamedChange {
     pub dead: BTreeSet<NodeId>,
     /// As in [`LayoutChange`].
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
-    #[serde(with = "crate::node_set")]
     pub bootstrapped: NodeSet,
     /// As in [`LayoutChange`].
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
-    #[serde(with = "crate::node_set")]
     pub handed_over: NodeSet,
 }
 

@@ -85,9 +85,9 @@ pub struct MaintenanceStatus {
     /// The pair of replicas whose last successful exchange is the oldest. Absent if this node
     /// shares no partition with other nodes.
     pub oldest: Option<OldestExchange>,
-    /// The long background work that is under way. Absent if there is none.
-    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
-    pub work: Option<Vec<WorkProgress>>,
+    /// The long background work that is under way.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub work: Vec<WorkProgress>,
     /// The age of the backlog of tombstone garbage collection: the seconds since its oldest
     /// unfinished pass was due. Absent if no pass is due.
     pub gc_backlog_seconds: Option<u64>,

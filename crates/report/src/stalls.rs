@@ -32,10 +32,9 @@ pub(crate) fn stall_of(id: NodeId, live: &LiveLayouts, status: &ClusterStatus) -
         .nodes
         .iter()
         .filter(|by| !live.is_dead(NodeId(by.id)));
-    let first = members.find(|by| by.leaving_buckets.is_some());
-    if let Some(buckets) = &told.leaving_buckets
-        && first.is_some_and(|first| first.id == told.id)
-    {
+    let first = members.find(|by| !by.leaving_buckets.is_empty());
+    let buckets = &told.leaving_buckets;
+    if !buckets.is_empty() && first.is_some_and(|first| first.id == told.id) {
         return Some(format!("has found that {}", last_region_text(buckets)));
     }
     // A node that does not answer is named itself.
@@ -52,7 +51,7 @@ pub(crate) fn stall_of(id: NodeId, live: &LiveLayouts, status: &ClusterStatus) -
 fn stall_of_ready(told: &NodeStatus, live: &LiveLayouts) -> Option<String> {
     let work = &told.maintenance;
     let is_fenced = told.layout_version >= live.newest().version();
-    let mut unhealthy = told.unhealthy.iter().flatten();
+    let mut unhealthy = told.unhealthy.iter();
     Some(
         if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == told.id) {
             format!("is unhealthy, because {symptom}")

@@ -125,7 +125,7 @@ fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
     let mut by_kind: BTreeMap<Work, Vec<(&WorkProgress, &str)>> = BTreeMap::new();
     for node in nodes {
         let told = node.reported.iter();
-        let work = told.flat_map(|told| told.maintenance.work.iter().flatten());
+        let work = told.flat_map(|told| &told.maintenance.work);
         for progress in work {
             let alike = by_kind.entry(progress.work).or_default();
             alike.push((progress, &node.name));

@@ -220,10 +220,10 @@ impl Membership {
                 cx.tell_layouts(node);
             }
         }
-        if cx
+        if !cx
             .buckets
             .names_with(Coverage::LastRegionRetiring)
-            .is_some()
+            .is_empty()
         {
             return;
         }

@@ -336,10 +336,10 @@ impl Membership {
         // The limit does not apply to a change that ends a stall: it declares nodes dead, or it
         // keeps the last region of a bucket.
         let ends_stall = !apply.dead.is_empty()
-            || cx
+            || !cx
                 .buckets
                 .names_with(Coverage::LastRegionRetiring)
-                .is_some();
+                .is_empty();
         if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
             return Err(Refusal::Conflict(format!(
                 "{CHANGES_MAX} layout changes are in progress, and each of them replaced the one \
@@ -443,7 +443,8 @@ impl Membership {
         let live = self.latest_layouts(cx).with_next(wanted.clone());
         let is_leaving =
             |of: &Placement| live.coverage(of.replica_set()) == Coverage::LastRegionRetiring;
-        if let Some(buckets) = cx.buckets.names_where(is_leaving) {
+        let buckets = cx.buckets.names_where(is_leaving);
+        if !buckets.is_empty() {
             return Err(Refusal::Impossible(last_region_text(buckets)));
         }
         let then = Layouts::only(wanted.layout.clone());

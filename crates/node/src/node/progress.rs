@@ -40,8 +40,8 @@ impl Progress {
         measured.left = left;
     }
 
-    /// `None` if no work is under way.
-    pub(crate) fn report(&self, now: Time) -> Option<Vec<WorkProgress>> {
+    /// The work that is under way.
+    pub(crate) fn report(&self, now: Time) -> Vec<WorkProgress> {
         let all = self.0.iter().map(|(work, measured)| {
             let Measured { done, left, .. } = *measured;
             let seconds = now.since(measured.since).as_secs();
@@ -52,7 +52,7 @@ impl Progress {
                 seconds_left: seconds.saturating_mul(left).checked_div(done_since),
             }
         });
-        (!self.0.is_empty()).then(|| all.collect())
+        all.collect()
     }
 }
 
@@ -85,8 +85,8 @@ mod tests {
         let mut progress = Progress::default();
         let mut shown = |seconds, left| {
             progress.note(at(seconds), Work::Purge, None, left);
-            let all = progress.report(at(seconds))?;
-            Some((all[0].percent, all[0].seconds_left))
+            let work = progress.report(at(seconds)).pop()?;
+            Some((work.percent, work.seconds_left))
         };
         assert_eq!(shown(5, 400), Some((0, None)));
         assert_eq!(shown(15, 300), Some((25, Some(30))));

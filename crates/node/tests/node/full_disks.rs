@@ -259,7 +259,7 @@ fn the_progress_explains_the_faults_that_nodes_report() {
             .insert("n2".into(), "no files".into());
     });
     says("n1, which is unhealthy, because it is slow", |node| {
-        node.unhealthy = Some(vec![(node.id, "it is slow".into())]);
+        node.unhealthy = vec![(node.id, "it is slow".into())];
     });
     says("n1, which has not stored", |node| node.layout_version = 1);
     says("n1, which is still deleting", |node| {

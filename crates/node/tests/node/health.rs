@@ -83,7 +83,7 @@ fn a_node_behind_a_slow_link_is_avoided_until_it_has_proved_healthy() {
         "it gets all writes"
     );
     let status = c.call(third, Request::Status).status();
-    let named = Some(vec![(first as u64, Symptom::Slow.text().to_owned())]);
+    let named = vec![(first as u64, Symptom::Slow.text().to_owned())];
     assert!(status.nodes.iter().all(|node| node.unhealthy == named));
 
     c.run_for(3 * SECOND);

@@ -45,7 +45,7 @@ fn an_empty_vnode_gets_each_key_once_and_from_one_replica() {
 fn the_status_counts_all_keys_that_were_copied() {
     let c = &mut with_third_page(|_| {}).c;
     c.run_without(2 * SECOND, |envelope| page_in(envelope).is_some());
-    let work = c.nodes[2].maintenance_status().work.unwrap_or_default();
+    let work = c.nodes[2].maintenance_status().work;
     let copy = work.iter().find(|progress| progress.work == Work::Copy);
     // Two of six pages.
     assert_eq!(copy.map(|progress| progress.percent), Some(33));

@@ -44,10 +44,7 @@ fn create_alone(c: &mut Cluster, at: usize, changes: PropertyChanges) {
 /// The superseded generations that the status names.
 fn named(c: &mut Cluster) -> BTreeSet<String> {
     let nodes = c.call_and_wait(1, Request::Status).status().nodes;
-    nodes
-        .into_iter()
-        .flat_map(|node| node.superseded.unwrap_or_default())
-        .collect()
+    nodes.into_iter().flat_map(|node| node.superseded).collect()
 }
 
 /// The keys in these buckets, as an export reads them.

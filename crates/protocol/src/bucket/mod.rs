@@ -151,17 +151,13 @@ pub struct Properties {
     pub max_siblings: Option<u32>,
     /// The time to live of values whose put does not set one, in milliseconds. `None` means that
     /// they never expire.
-    #[serde(default)]
     pub ttl_ms: Option<u64>,
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
-    #[serde(default)]
     pub sloppy: Option<bool>,
     /// Whether conditions hold within a region, and not in the whole cluster. See
     /// [`BucketDescription::local_conditions`].
-    #[serde(default)]
     pub local_conditions: bool,
     /// The separator after the group in each key. Fixed at creation.
-    #[serde(default)]
     pub group_by: Option<String>,
 }
 

@@ -8,9 +8,9 @@ use quorate_protocol::{ClusterStatus, Superseded, last_region_text};
 pub(super) fn uncovered(status: &ClusterStatus) -> Vec<String> {
     let nodes = status.nodes.iter();
     let leaving = nodes.clone().flat_map(|node| &node.leaving_buckets);
-    let leaving = BTreeSet::from_iter(leaving.flatten());
+    let leaving = BTreeSet::from_iter(leaving);
     let uncovered = nodes.flat_map(|node| &node.uncovered_buckets);
-    let uncovered = BTreeSet::from_iter(uncovered.flatten());
+    let uncovered = BTreeSet::from_iter(uncovered);
     let mut concerns = Vec::from_iter(uncovered.into_iter().map(|name| {
         format!(
             "Bucket '{name}' has no replicas, because the cluster has no node in its regions. Drop \
@@ -29,7 +29,7 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<String> {
 /// A note for `quorate status` about each superseded generation that a node reports.
 pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = String> {
     let nodes = status.nodes.iter();
-    let names = nodes.flat_map(|node| node.superseded.iter().flatten());
+    let names = nodes.flat_map(|node| &node.superseded);
     BTreeSet::from_iter(names).into_iter().map(|name| {
         format!(
             "Bucket '{}' was in use when it was created. Writes that raced with the creation, if \

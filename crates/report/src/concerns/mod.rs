@@ -166,8 +166,8 @@ fn unavailable(
         ));
     }
     // An unhealthy node may not answer in time, so the other nodes report it too.
-    let known = status.nodes.iter().filter_map(|by| by.unhealthy.as_ref());
-    if let Some((_, symptom)) = known.flatten().find(|(id, _)| *id == node.id.0)
+    let mut known = status.nodes.iter().flat_map(|by| &by.unhealthy);
+    if let Some((_, symptom)) = known.find(|(id, _)| *id == node.id.0)
         && node.reason.is_none()
     {
         let name = &node.name;

@@ -294,7 +294,7 @@ fn an_unhealthy_node_is_named_once_whether_it_answers_or_not() {
             let unhealthy = vec![(status.nodes[2].id, "it is slow".to_owned())];
             status.nodes.truncate(answering);
             for node in &mut status.nodes {
-                node.unhealthy = Some(unhealthy.clone());
+                node.unhealthy = unhealthy.clone();
             }
         });
         one(&concerns, &["node-3 is unhealthy: it is slow."]);

@@ -270,24 +270,20 @@ impl Buckets {
         sets.into_iter().filter_map(|set| self.placements.get(&set))
     }
 
-    /// The names of the first few buckets whose placement is wanted. `None` if there is none.
-    pub(crate) fn names_where(
-        &self,
-        is_wanted: impl Fn(&Placement) -> bool,
-    ) -> Option<Vec<String>> {
+    /// The names of the first few buckets whose placement is wanted.
+    pub(crate) fn names_where(&self, is_wanted: impl Fn(&Placement) -> bool) -> Vec<String> {
         let sets = self.placements().filter(|placement| is_wanted(placement));
         let sets = BTreeSet::from_iter(sets.map(|placement| placement.set()));
         if sets.is_empty() {
-            return None;
+            return Vec::new();
         }
         let known = self.kept();
         let known = known.filter(|known| sets.contains(&known.policy.placement.set()));
-        let names = Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()));
-        (!names.is_empty()).then_some(names)
+        Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()))
     }
 
-    /// The names of the first few buckets with this coverage. `None` if there is none.
-    pub(crate) fn names_with(&self, coverage: Coverage) -> Option<Vec<String>> {
+    /// The names of the first few buckets with this coverage.
+    pub(crate) fn names_with(&self, coverage: Coverage) -> Vec<String> {
         self.names_where(|placement| placement.coverage() == coverage)
     }
 

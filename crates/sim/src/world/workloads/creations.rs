@@ -120,10 +120,7 @@ impl Workload for Creations {
                 .violations
                 .push("at rest, there is no status".to_owned());
         };
-        let named = status
-            .nodes
-            .iter()
-            .flat_map(|node| node.superseded.iter().flatten());
+        let named = status.nodes.iter().flat_map(|node| &node.superseded);
         let buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
         let named = named.filter(|name| buckets.contains(Superseded::bucket_of(name)));
         let named = BTreeSet::from_iter(named);

@@ -92,12 +92,12 @@ fn entry() -> BucketEntry {
 
 fn node_status() -> NodeStatus {
     NodeStatus {
-        unhealthy: None,
+        unhealthy: Vec::new(),
         monitored: None,
         bootstrap_rates: None,
-        leaving_buckets: None,
-        uncovered_buckets: None,
-        superseded: None,
+        leaving_buckets: Vec::new(),
+        uncovered_buckets: Vec::new(),
+        superseded: Vec::new(),
         traffic: Traffic {
             seconds: 10,
             reads: 1_000,
@@ -148,7 +148,7 @@ fn node_status() -> NodeStatus {
             exchange_rounds: 30,
             exchange_bytes: 1 << 16,
             keys_with_tombstones: 7,
-            work: None,
+            work: Vec::new(),
             gc_backlog_seconds: None,
             missing_value_checks_active: 2,
             corrupt_keys: 1,
