@@ -114,7 +114,7 @@ impl PagedDots {
 
     /// Adds a page that was stored. Load the pages of an actor in ascending order.
     ///
-    /// The page may be too large, or overlap the earlier ones. Then its dots go into other pages,
+    /// The page may not fit its id, or overlap the earlier ones. Then its dots go into other pages,
     /// and all of these count as changed.
     ///
     /// # Errors
@@ -125,7 +125,7 @@ impl PagedDots {
         let first = intervals.iter().next().map(|(first, _)| first);
         let is_in_place = first.is_some_and(|first| start == 0 || start == first)
             && self.next_interval(actor, start.saturating_sub(1)).is_none();
-        if is_in_place && page.len() <= PAGE_BYTES_MAX {
+        if is_in_place {
             let pages = self.actors.entry(actor).or_default();
             pages.insert(start, page.into());
             return Ok(());

@@ -126,8 +126,7 @@ impl Family {
             Family::Hints => "hints",
             Family::Trees => "trees",
             Family::Tombstones => "tombstones",
-            // The name is stored on disk, so it cannot change.
-            Family::Expiries => "deadlines",
+            Family::Expiries => "expiries",
             Family::Purged => "purged",
         }
     }

@@ -47,11 +47,11 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// The first rows are pages of any size, as with another [`PagedDots::split_above`].
+    /// The first rows do not fit their ids, so the set moves their dots into other pages.
     #[test]
     fn the_changed_pages_are_enough_to_store_the_set(old in intervals(300), new in intervals(500)) {
         let mut model = set_of(&old);
-        let rows = model.iter().map(|(actor, all)| ((actor, 0), all.encode().to_vec()));
+        let rows = model.iter().map(|(actor, all)| ((actor, u64::MAX), all.encode().to_vec()));
         let mut rows: BTreeMap<PageId, Vec<u8>> = rows.collect();
         let mut paged = load(&rows);
         for (i, (actor, first, last)) in new.into_iter().enumerate() {

@@ -8,9 +8,9 @@ use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _}
 use super::checks::value_ids;
 use super::*;
 
-/// The length of the storage key of a clock's page, except the first page of an actor. It has the
-/// vnode, the actor, the kind of the page, and its first counter.
-const LATER_PAGE_KEY_BYTES: usize = 10 + 16 + 1 + 8;
+/// The end of the storage key of an actor's first page in a clock. Later pages have their first
+/// counter there.
+const FIRST_PAGE: &[u8] = &[0; 8];
 
 const MERGED: ReplicaReply = ReplicaReply::Merged { synced: true };
 
@@ -96,7 +96,7 @@ impl World {
         match self.profile.mutant {
             Some(Mutant::LosePages) => {
                 let rows = slot.disk.keys(Family::Vnodes);
-                for row in rows.iter().filter(|row| row.len() == LATER_PAGE_KEY_BYTES) {
+                for row in rows.iter().filter(|row| !row.ends_with(FIRST_PAGE)) {
                     slot.disk.lose(Family::Vnodes, row);
                 }
             }

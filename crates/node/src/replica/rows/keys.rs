@@ -35,19 +35,16 @@ pub(super) fn of_record(record: &[u8]) -> Option<(Partition, BucketId, &[u8])> {
 const CLOCK: u8 = b'c';
 const ADOPTED: u8 = b'a';
 
-/// The key of the row for a page of dots. The first page of an actor has a shorter key.
+/// The key of the row for a page of dots.
 pub(super) fn dots_page(vnode: VnodeId, kind: DotKind, page: PageId) -> Vec<u8> {
     let (actor, start) = page;
     let mut out = vnode_prefix(vnode);
     out.extend_from_slice(&actor.0.to_be_bytes());
-    match kind {
-        DotKind::Clock if start == 0 => {}
-        DotKind::Clock => out.push(CLOCK),
-        DotKind::Adopted => out.push(ADOPTED),
-    }
-    if start > 0 {
-        out.extend_from_slice(&start.to_be_bytes());
-    }
+    out.push(match kind {
+        DotKind::Clock => CLOCK,
+        DotKind::Adopted => ADOPTED,
+    });
+    out.extend_from_slice(&start.to_be_bytes());
     out
 }
 
@@ -63,14 +60,12 @@ pub(super) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
 /// Parses the key of a page of dots. Returns `None` if it is not one.
 pub(super) fn of_dots_page(key: &[u8]) -> Option<(DotKind, PageId)> {
     let (actor, rest) = key.get(VNODE_BYTES..)?.split_first_chunk()?;
-    let start = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
     let (kind, start) = match rest {
-        [] => (DotKind::Clock, 0),
-        [ADOPTED] => (DotKind::Adopted, 0),
-        [CLOCK, bytes @ ..] => (DotKind::Clock, start(bytes)?),
-        [ADOPTED, bytes @ ..] => (DotKind::Adopted, start(bytes)?),
+        [CLOCK, start @ ..] => (DotKind::Clock, start),
+        [ADOPTED, start @ ..] => (DotKind::Adopted, start),
         _ => return None,
     };
+    let start = u64::from_be_bytes(start.try_into().ok()?);
     Some((kind, (Actor(u128::from_be_bytes(*actor)), start)))
 }
 
