@@ -86,7 +86,8 @@ pub enum Family {
     /// The state of vnodes besides their records, such as their clocks: small entries that are
     /// rewritten often.
     Vnodes,
-    /// The state of the node itself: a few entries.
+    /// The state of the node itself: a few entries. A corrupt key also has one until it is
+    /// repaired.
     Meta,
     /// Hints: writes that this node stores for other nodes.
     Hints,
