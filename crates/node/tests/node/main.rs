@@ -31,6 +31,7 @@ mod fairness;
 mod forwarding;
 mod full_disks;
 mod golden;
+mod golden_rows;
 mod groups;
 mod handover;
 mod harness;
