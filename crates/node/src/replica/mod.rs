@@ -5,8 +5,8 @@
 //! What a node can do with its own data alone belongs here. A replica sends no messages, and knows
 //! neither the layouts nor the bucket table. Its callers check whether a request is for this node.
 //!
-//! `docs/architecture.md` has a table of the folders. Their jobs work on many records, and are done
-//! in slices.
+//! `docs/architecture.md` has a table of the folders. A job that works on many records runs in time
+//! slices.
 
 pub(crate) mod deletion;
 pub(crate) mod dots;

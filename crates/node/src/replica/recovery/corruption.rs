@@ -56,7 +56,7 @@ impl<W> Replica<W> {
         Ok(())
     }
 
-    /// At most `count` corrupt keys, beginning after `last`. The first ones follow the last ones.
+    /// At most `count` corrupt keys, beginning after `last`. The scan wraps around at the end.
     /// None if the disk cannot be read.
     pub(crate) fn next_corrupt_keys(&mut self, last: Option<&KeyAt>, count: usize) -> Vec<KeyAt> {
         let last = last.map(|(vnode, bucket, key)| KeyRef::new(*vnode, *bucket, key));

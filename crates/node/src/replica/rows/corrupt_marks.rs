@@ -36,7 +36,7 @@ pub(crate) fn any_in(
     Ok(!marks.is_empty())
 }
 
-/// At most `count` marked keys, beginning after `last`. The first ones follow the last ones. A
+/// At most `count` marked keys, beginning after `last`. The scan wraps around at the end. A
 /// malformed row is `None`.
 pub(crate) fn next(
     storage: &dyn Storage,

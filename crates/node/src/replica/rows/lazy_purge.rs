@@ -41,9 +41,10 @@ impl IndexScan {
 /// What [`strip`] has found in the tombstone index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum IndexRow {
-    /// The record has no tombstones.
+    /// The record has no tombstones, so the index was not read.
     #[default]
     NotRead,
+    /// The tombstones wait for garbage collection.
     Present,
     /// The tombstones were purged, and are stripped now.
     Absent,
@@ -100,7 +101,8 @@ pub(super) fn marker_row(at: KeyRef<'_>) -> Row {
 }
 
 /// Purges all tombstones of a stored record: replaces its index row by the `marker` for them.
-/// `purged` is the record without them. Returns the same as [`tombstone_index::delete`].
+/// `purged` is the record without them. Returns the expiry times that the sweep must visit again,
+/// see [`tombstone_index::delete`].
 #[must_use]
 pub(crate) fn purge(
     at: KeyRef<'_>,

@@ -4,8 +4,10 @@
 //! functions take the storage or a batch, and know nothing about the state in memory. Other modules
 //! treat the key of a row as an opaque position, from which a scan can continue.
 //!
-//! *Invariant:* only [`records::put`] stores a record. It also writes the record's leaf, its rows
-//! in the tombstone index and the expiry index, and its purge marker.
+//! *Invariant:* only [`records::put`] stores a record. It also updates the record's leaf, and its
+//! rows in the tombstone index and the expiry index. It deletes the purge marker with the record.
+//! Only [`lazy_purge::purge`] stores a purge marker, and it deletes the index row in the same
+//! batch.
 //!
 //! *Invariant (R14, R15):* a record that may still have lazily purged tombstones leaves this folder
 //! only as a [`Raw`](records::Raw).

@@ -174,13 +174,17 @@ pub(crate) struct Stored<'a> {
     pub(crate) leaf: Option<Leaf<'a>>,
     /// The expiry times that are new in the expiry index.
     pub(crate) new_expiries: Vec<u64>,
-    /// Whether the record has tombstones, or has got a row in the tombstone index.
+    /// Whether the garbage collection must visit the vnode: the record has tombstones, or has got a
+    /// row in the tombstone index.
     pub(crate) is_indexed: bool,
 }
 
 /// Adds a record to a batch, or deletes it if it is empty. Also updates its rows in the other
 /// families. `before` describes the previous record. `is_busy` says whether an overwrite marks the
-/// key as busy (see [`lazy_purge`]). `deletion::bucket_purge` deletes the same rows.
+/// key as busy (see [`lazy_purge`]).
+///
+/// A new kind of row must also be deleted with its bucket (`deletion::bucket_purge`), and with its
+/// vnode (`vnode_rows`).
 pub(crate) fn put<'a>(
     storage: &dyn Storage,
     at: KeyRef<'a>,
