@@ -113,3 +113,47 @@ impl VnodeDeletion {
         Ok(false)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_causal::{Actor, Dot, DotSet};
+    use quorate_protocol::BucketId;
+    use quorate_ring::{Partition, ReplicaSetId};
+    use quorate_storage::DurabilityLevel;
+    use quorate_storage::memory::MemoryDisk;
+
+    use super::*;
+    use crate::replica::rows::{KeyRef, residual};
+
+    #[test]
+    fn the_residual_tombstones_of_a_vnode_are_deleted_and_those_of_its_neighbour_stay() {
+        let [gone, kept] = [1, 2].map(|set| VnodeId {
+            partition: Partition(1),
+            set: ReplicaSetId(set),
+        });
+        let dot = Dot {
+            actor: Actor(7),
+            counter: 1,
+        };
+        let (bucket, dots) = (BucketId::new("b", 0), DotSet::from_iter([dot]));
+        // The first size makes a range delete, and the second one only point deletes.
+        for units in [REMOVAL_UNITS, 100 * REMOVAL_UNITS] {
+            let (mut storage, mut batch) = (MemoryDisk::new().open(), Batch::new());
+            for vnode in [gone, kept] {
+                for key in [b"x", b"y", b"z"] {
+                    residual::put(KeyRef::new(vnode, bucket, key), &dots, &mut batch);
+                }
+            }
+            storage.commit(batch, DurabilityLevel::Written);
+            let (mut deletion, mut has_more) = (VnodeDeletion::new(gone), true);
+            while has_more {
+                let mut batch = Batch::new();
+                has_more = deletion.slice(&storage, units, &mut batch).unwrap();
+                storage.commit(batch, DurabilityLevel::Written);
+            }
+            let left = residual::page(&storage, &residual::all(), usize::MAX).unwrap();
+            let vnodes = Vec::from_iter(left.rows.iter().map(|(at, _)| at.0));
+            assert_eq!(vnodes, [kept; 3]);
+        }
+    }
+}
