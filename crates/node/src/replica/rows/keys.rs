@@ -179,7 +179,7 @@ pub(super) fn stream(vnode: VnodeId) -> Vec<u8> {
 
 /// The row that says that the stored sums of Merkle trees are valid. It exists only between a
 /// planned stop and the next start.
-pub(super) const SUMS_NONCE: &[u8] = b"sums-stamp";
+pub(super) const SUMS_NONCE: &[u8] = b"sums-nonce";
 
 /// The prefix of the rows that store the sums of Merkle trees.
 pub(super) const SUMS: &[u8] = b"sums/";
