@@ -79,6 +79,21 @@ fn a_layout_that_was_edited_is_refused() {
     node.stop().unwrap();
 }
 
+/// Previews of 0.2.0 wrote such files.
+#[test]
+fn a_layout_file_of_an_unknown_level_is_refused_and_not_stored() {
+    let (_dir, report) = made(1);
+    let file = &report.nodes[0].config;
+    let layout = load(file).layout;
+    edit(&layout, "\"level\":1", "\"level\":2");
+    let words = refusal(file);
+    for advice in ["install the version of the other nodes", "quorate init"] {
+        assert!(words.contains(advice), "{words}");
+    }
+    edit(&layout, "\"level\":2", "\"level\":1");
+    RunningNode::start(load(file)).unwrap().stop().unwrap();
+}
+
 #[test]
 fn a_port_in_use_is_named() {
     let (_dir, report) = made(1);

@@ -5,6 +5,7 @@
 //! node that started with another first layout than its cluster would look for its keys on the
 //! wrong nodes. Neither mistake would cause an error by itself, so the node refuses to start.
 
+use quorate_node::{newest_level, unknown_level};
 use quorate_ring::{ClusterId, Layout, NodeId};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DurabilityLevel, Family, Storage, StorageError,
@@ -12,6 +13,7 @@ use quorate_storage::{
 use serde::{Deserialize, Serialize};
 
 use crate::config::Checked;
+use crate::levels::levels;
 
 const IDENTITY: &[u8] = b"identity";
 const LAYOUT: &[u8] = b"layout";
@@ -31,6 +33,9 @@ pub(crate) enum IdentityError {
     Storage(#[from] StorageError),
     #[error("{0}")]
     Refused(String),
+    /// The directory is new, and the layout file has a level that this version does not know.
+    #[error("{0}")]
+    Level(String),
 }
 
 /// The contents of the identity record.
@@ -40,6 +45,21 @@ pub(crate) struct IdentityRecord {
     /// The commit of the identity record, if the directory is new. The caller must wait until this
     /// commit is on disk.
     pub(crate) created: Option<CommitSeq>,
+}
+
+/// Checks the layout file before a new directory stores it forever. A later version may have
+/// written the file, but also a build of another format, whose levels mean something else.
+fn check_level(checked: &Checked) -> Result<(), IdentityError> {
+    let level = checked.layout.level();
+    if level <= newest_level(levels()) {
+        return Ok(());
+    }
+    Err(IdentityError::Level(format!(
+        "{}: {}. If a build from before the first release has created the cluster, create a new \
+         one (`quorate init`), and move the data there with a backup or an export",
+        checked.config.layout.display(),
+        unknown_level(levels(), level)
+    )))
 }
 
 /// Checks the identity record of a directory, or writes it if the directory is new.
@@ -54,6 +74,7 @@ pub(crate) fn check(
         name: checked.config.name.clone(),
     };
     let Some(found) = storage.get(Family::Meta, IDENTITY)? else {
+        check_level(checked)?;
         let mut batch = Batch::new();
         let json = serde_json::to_vec(&own).expect("an identity serialises");
         batch.put(Family::Meta, IDENTITY, json);

@@ -96,6 +96,7 @@ fn open_writable(
     let IdentityRecord { first, created } =
         identity::check(&mut storage, checked).map_err(|error| match error {
             IdentityError::Storage(error) => StartError::Storage(error),
+            IdentityError::Level(reason) => StartError::Level(reason),
             IdentityError::Refused(reason) => StartError::NotThisNode {
                 dir: config.data_dir.clone(),
                 reason,
