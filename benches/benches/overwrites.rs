@@ -13,10 +13,8 @@
 //! - `later`: 60,000 values of 1 KiB are overwritten once. Prints the bytes that a node commits for
 //!   a put, and later for its garbage collection.
 //!
-//! Measured puts are single requests, and all others are sent in batches. `BENCH_OLD_BINARY` names
-//! a binary that runs until the node returns, for example one that lets records grow.
+//! Measured puts are single requests, and all others are sent in batches.
 
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -53,10 +51,6 @@ fn outage(keys: usize, measured: &[usize]) {
     let mut cluster = Cluster::init(NODES);
     for node in 1..=NODES {
         let mut server = cluster.server(node);
-        if let Some(old) = std::env::var_os("BENCH_OLD_BINARY") {
-            let new = std::mem::replace(&mut server, Command::new(old));
-            server.args(new.get_args());
-        }
         cluster.start_node_as(node, server.env("QUORATE_DURABILITY", "os"));
     }
     cluster.await_all();
