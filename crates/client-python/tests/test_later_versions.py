@@ -54,6 +54,6 @@ def test_a_problem_of_a_proxy_may_lack_members() -> None:
     assert raised.value.status == 403
 
 
-def test_a_session_of_version_0_1_0_can_be_continued() -> None:
+def test_a_stored_session_can_be_continued() -> None:
     session = Session("W1siY2FydHMiLCAiYWRhIiwgInRva2VuLTEiLCAidG9rZW4tMiJdXQ==")
     assert session.key("carts", "ada").tokens() == ["token-1", "token-2"]

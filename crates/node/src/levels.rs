@@ -30,8 +30,8 @@ const FIRST: LevelContent = LevelContent {
     kinds: &[],
 };
 
-/// The levels of a next version that exists only in tests of rolling upgrades. This version treats
-/// buckets of kind `redis` as new, so that its level has an effect.
+/// The levels of a next version that exists only in tests of rolling upgrades. The next version
+/// creates buckets of kind `redis` only at its new level, so that the level has an effect.
 pub const TEST_LEVELS: Levels = &[
     FIRST,
     LevelContent {

@@ -76,9 +76,9 @@ pub use prefetch::{Guide, Priority, Row, Ticket, Wanted, WantedRange};
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
 ///
-/// Earlier versions cannot open a database that has a family which they do not know. So a new
-/// family may be created only when the level rises ([`Storage::mark_level`]), and not at the first
-/// start.
+/// Earlier builds cannot open a database that has a family which they do not know. Until the first
+/// release, a new family needs a new number of the format. After it, a node may create the family
+/// only when the level rises ([`Storage::mark_level`]), and not at its first start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Family {
     /// The records of keys: large entries, read one by one and scanned by partition.

@@ -3,7 +3,8 @@
 //!
 //! The new version has [`TEST_LEVELS`], so it allows buckets of kind `redis` only at its new level.
 //! An operator tries again and again to create one. A node of the old version must never have such
-//! a bucket in its table, because a real old version cannot read what a later level adds.
+//! a bucket in its table, because a real old version cannot read what a later level adds. The old
+//! version here would create it, so the operator asks only new nodes, and no workload has one.
 
 use quorate_node::{LevelContent, TEST_LEVELS};
 use quorate_protocol::{BucketEntry, BucketKind};

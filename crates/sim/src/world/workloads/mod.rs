@@ -117,7 +117,7 @@ pub(super) fn draw(
     if profile.overload {
         return vec![boxed(Registers::new(mix)), boxed(flood::Flood::default())];
     }
-    // The new version of an update refuses the kind `redis` until the level has risen.
+    // In an update, the kind `redis` stands for what the next level adds.
     let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| !profile.updates);
     let transfers = Transfers::draw(seed, is_calm).filter(|_| !profile.updates);
     let all = [
