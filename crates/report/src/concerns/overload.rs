@@ -6,7 +6,7 @@ use quorate_protocol::Overload;
 pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
     let client = match &overload.busiest_credential {
         Some(name) => format!("The credential '{name}'"),
-        None => "A client without a credential".to_owned(),
+        None => "A client with a certificate or without a credential".to_owned(),
     };
     let symptom = match overload.refused {
         0 => overload
