@@ -99,8 +99,11 @@ fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + C
 ///
 /// It removes what the client has seen. Without a context, it removes everything that the read
 /// before it has found. So does a conditional put, because the condition was true for these values.
-/// The tombstones that the read found are stored again, because a single replica may have them. If
-/// they were lost with that replica, a deleted value would come back beside the new one.
+/// These puts also store the tombstones that the read found, because a single replica may have
+/// them. If they were lost with that replica, a deleted value would come back beside the new one.
+///
+/// Any other put keeps values of the read, so it leaves out the tombstones of the read. Otherwise a
+/// tombstone could reach a replica before the value that replaced the removed one.
 fn put(
     values: &[NewValue],
     context: Option<&CausalContext>,
@@ -118,8 +121,8 @@ fn put(
         for sibling in read.live() {
             removed.insert_range(sibling.range);
         }
+        removed.join(read.tombstones());
     }
-    removed.join(read.tombstones());
     if !values.is_empty() {
         // A put without a context replaces the values that this vnode has now, in the same step in
         // which it gets its dot. If it also removed values that arrive later, two concurrent puts

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_causal::Record;
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{BucketKind, Lifetime, Request};
@@ -36,6 +37,32 @@ fn a_put_keeps_an_extended_sibling() {
     extend_without_n2(&mut c);
     c.store(2, put(KEY, "new").keeping_all());
     assert_eq!(c.read_all(KEY), ["extended", "new"]);
+}
+
+/// The read for the expired sibling also finds the tombstone of "old". If the put carried this
+/// tombstone, n1 would have neither "old" nor the value that replaced it.
+#[test]
+fn a_put_that_keeps_siblings_carries_no_tombstones_of_its_read() {
+    let mut c = cluster(BucketKind::Register);
+    let old = c.store(0, put(KEY, "old").with(w(3))).context();
+    c.store(0, short(put(KEY, "short")).keeping_all().with(w(3)));
+    c.ask(0, put(KEY, "new").having_seen(&old));
+    c.settle_without(|e| e.to == 1);
+    c.lose(0, 1);
+    c.run_for(LIFE);
+    assert!(c.live(1, KEY).contains(&"old".to_owned()));
+
+    c.ask(2, put(KEY, "other").keeping_all());
+    assert_eq!(c.in_flight(is_read), 1);
+    c.settle_without(is_merge);
+    let merges = c.hold(|e| is_merge(e) && e.to == 1);
+    assert!(!merges.is_empty());
+    let old = c.opened(KEY, &old);
+    for merge in merges.iter().filter_map(Envelope::as_merge) {
+        let change = Record::decode(&merge.changes[0].record).unwrap();
+        let replaces_old = change.live().iter().any(|s| s.payload == payload("new"));
+        assert!(replaces_old || change.tombstones().intersection(&old).is_empty());
+    }
 }
 
 #[test]
