@@ -90,6 +90,14 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
             Process::start(&mut server, cluster.dir(), &format!("node-{number}"))
         })
         .collect();
+    // Each expected text is the message of a line, or the step that it reports.
+    let has = |process: &Process, id: &str, expected: &[&str]| {
+        let lines = lines_about(process, id);
+        let is = |line: &Value, text: &str| line["message"] == text || line["step"] == text;
+        let mut expected = expected.iter();
+        expected.all(|text| lines.iter().any(|line| is(line, text)))
+    };
+    (1..=3).for_each(|number| cluster.await_node(number));
     let url = format!("{}?w=3", cluster.url(1, "b", "secret-key"));
     let mut id = String::new();
     assert!(wait_until(SOON, || {
@@ -102,21 +110,16 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
             .to_str()
             .expect("text")
             .to_owned();
-        reply.status() == 204
+        // A node forwards writes until it has checked its own directory with the others.
+        let is_coordinator = || has(&nodes[0], &id, &["own replica"]);
+        reply.status() == 204 && wait_until(Duration::from_secs(2), is_coordinator)
     }));
     assert_eq!(id.len(), 32, "{id}");
-    // Each expected text is the message of a line, or the step that it reports.
-    let has = |process: &Process, expected: &[&str]| {
-        let lines = lines_about(process, &id);
-        let is = |line: &Value, text: &str| line["message"] == text || line["step"] == text;
-        let mut expected = expected.iter();
-        expected.all(|text| lines.iter().any(|line| is(line, text)))
-    };
     let coordinator = ["put", "own replica", "merge", "answered", "a slow request"];
     let expected = [&coordinator[..], &["merge"], &["merge"]];
     for (node, expected) in nodes.iter().zip(expected) {
         assert!(
-            wait_until(SOON, || has(node, expected)),
+            wait_until(SOON, || has(node, &id, expected)),
             "{:#?}",
             lines_about(node, &id)
         );
