@@ -37,7 +37,7 @@ find_obstacles() {
 # A new installation of Python or Node.js may be too old as well, so this comes after it.
 check_versions() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        skip "needs Python 3.11 or newer" redis http-api
+        skip "needs Python 3.11 or newer" redis-py redis http-api
     node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null ||
         skip "needs Node.js 18 or newer" redis http-api console
 }
@@ -62,7 +62,7 @@ install_missing() {
     if has apt-get && ! compgen -G '/var/lib/apt/lists/*_Packages*' >/dev/null; then
         as_root apt-get -qq update
     fi
-    if ! { cargo fmt --version && cargo clippy --version; } &>/dev/null; then
+    if will_run format clippy && ! { cargo fmt --version && cargo clippy --version; } &>/dev/null; then
         has rustup || die "rustfmt or clippy is missing." "Install this Rust's packages of both."
         rustup component add rustfmt clippy
     fi
@@ -79,6 +79,7 @@ preflight() {
     announce lint ruff "Ruff"
     announce deploy check-deploy "two schema validators"
     announce processes tmp/object-storage "moto, an S3 server,"
+    announce redis-py redis "redis-py"
     announce redis redis "Redis clients and HAProxy"
     announce http-api http-api "Schemathesis and three client generators"
     announce console console-tests "TypeScript and Playwright"

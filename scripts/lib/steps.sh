@@ -7,8 +7,8 @@ with_binary() { QUORATE_BINARY=${binary:-$target/debug/quorate} "$@"; }
 
 needs_build() {
     will_run rust processes alone seeds models mutants rare-mutants update || {
-        [ -z "$binary" ] && will_run fresh-seeds redis alerts names http-api nginx bootstrap \
-            quickstart console tour demo valkey-suite
+        [ -z "$binary" ] && will_run fresh-seeds redis-py redis alerts names http-api nginx \
+            bootstrap quickstart console tour demo valkey-suite
     }
 }
 
@@ -98,6 +98,7 @@ step_console() {
     with_binary npm --prefix $copy test --silent
 }
 
+step_redis_py() { with_binary scripts/checks/redis --redis-py; }
 step_redis() { with_binary scripts/checks/redis; }
 step_alerts() { with_binary scripts/checks/alerts; }
 step_names() { with_binary scripts/checks/names; }
