@@ -89,6 +89,24 @@ test("the console follows a navigation right after its first render", async () =
   await page.close();
 });
 
+test("no label or value of a node wraps beside the other", async () => {
+  const json = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
+  for (const node of json.nodes) node.maintenance = { ...node.maintenance, oldest: { never: true, seconds: 44 } };
+  const page = await open("cluster");
+  await page.route("**/v1/cluster", (to) => to.fulfill({ json }));
+  await page.reload();
+  await page.getByText("none since its start").first().waitFor();
+  for (const width of [1280, 1024, 390]) {
+    await page.setViewportSize({ width, height: 800 });
+    const wrapped = await page.locator(".node dt, .node dd").evaluateAll((parts) => {
+      const isWrapped = (part) => part.offsetHeight > 1.5 * parseFloat(getComputedStyle(part).lineHeight);
+      return parts.filter(isWrapped).map((part) => part.textContent);
+    });
+    assert.deepEqual(wrapped, [], `at a width of ${width}`);
+  }
+  await page.close();
+});
+
 test("96 nodes are six machines, and those with problems come first", async () => {
   const real = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
   const traffic = { ...real.nodes[0].traffic, seconds: 10, reads: 100, writes: 0 };
