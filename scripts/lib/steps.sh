@@ -45,7 +45,7 @@ step_client_crates() {
         "Trim features, or use what is there already."
 }
 
-step_docs() { scripts/checks/docs; }
+step_docs() { scripts/checks/docs && scripts/drawings/render --check; }
 step_lint() { scripts/checks/lint; }
 step_deploy() { scripts/checks/deploy; }
 # A newer clippy may have new warnings, so they fail only the project's own CI.
