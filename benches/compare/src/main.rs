@@ -214,7 +214,7 @@ impl Client {
         Ok(())
     }
 
-    /// Reads an existing key. By default, etcd reads linearizably, and Quorate from two nodes.
+    /// Reads an existing key. etcd reads linearizably. Quorate's read with r=2 promises less.
     async fn get(&mut self, key: usize) -> Result<()> {
         let key = format!("{key:016}");
         match self {
