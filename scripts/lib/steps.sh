@@ -48,6 +48,7 @@ step_client_crates() {
 step_docs() { scripts/checks/docs && scripts/drawings/render --check; }
 step_lint() { scripts/checks/lint; }
 step_deploy() { scripts/checks/deploy; }
+step_site() { scripts/site --check; }
 # A newer clippy may have new warnings, so they fail only the project's own CI.
 step_clippy() { cargo clippy --all-targets --locked -- ${CI:+-D warnings}; }
 
