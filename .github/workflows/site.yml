@@ -1,5 +1,5 @@
-# Publishes the site to GitHub Pages, when a maintainer starts it. In the settings of the repository,
-# the source of Pages must be "GitHub Actions". ci.yml checks the site for each change.
+# Publishes the site to GitHub Pages, when a maintainer starts it. In the settings of the
+# repository, the source of Pages must be "GitHub Actions". ci.yml checks the site for each change.
 name: Site
 
 on:

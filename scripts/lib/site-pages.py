@@ -147,16 +147,22 @@ class Site:
         """The pages of each section of the index, in the order of their links."""
         sections = re.findall(r"^## ([^:\n]+)(.*?)(?=^## |\Z)", read(INDEX), re.M | re.S)
         parts = {name: [] for name, _ in sections}
+        links = [
+            (name, resolve(link, INDEX))
+            for name, text in sections
+            for link in CODE_OR_LINK.findall(text)
+            if link
+        ]
         seen = {HOME, INDEX}
-        for name, text in sections:
-            for link in filter(None, CODE_OR_LINK.findall(text)):
-                page = resolve(link, INDEX)
-                # A page that several sections link to belongs to the section of its folder.
-                owner = Path(page).parent.name.capitalize()
-                is_page = page.endswith(".md") and page in self.titles
-                if is_page and page not in seen and (owner == name or owner not in parts):
+        # A page in using/ belongs to "Using". It comes last there if only others link to it.
+        for takes_any_link in (False, True):
+            for name, page in links:
+                folder = Path(page).parent.name.capitalize()
+                owner = folder if folder in parts else name
+                is_new = page.endswith(".md") and page in self.titles and page not in seen
+                if is_new and (owner == name or takes_any_link):
                     seen.add(page)
-                    parts[name].append(page)
+                    parts[owner].append(page)
         return parts
 
     def write_contents(self):
