@@ -85,6 +85,11 @@ preflight() {
     announce console console-tests "TypeScript and Playwright"
     has promtool || announce alerts monitoring "promtool"
     has nginx /usr/sbin/nginx || announce nginx nginx "nginx"
+    if has micromamba; then
+        announce site mdbook "mdBook"
+    else
+        announce site tools/bin/mdbook "mdBook, compiled from source,"
+    fi
     announce compatibility tools "cargo-semver-checks"
     announce package tools "cargo-about and cargo-cyclonedx"
     announce kubernetes kubernetes "Kubernetes, etcd and CoreDNS"
