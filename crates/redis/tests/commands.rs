@@ -38,9 +38,11 @@ fn run(draft: &mut Draft, line: &str) -> Reply {
 
 #[test]
 fn each_command_has_one_row() {
+    let mut names = std::collections::BTreeSet::new();
     for row in Command::all() {
+        assert!(names.insert(row.name), "{}", row.name);
         let found = Command::named(row.name.to_uppercase().as_bytes());
-        assert!(std::ptr::eq(found.unwrap(), row), "{}", row.name);
+        assert_eq!(found.unwrap().name, row.name);
     }
 }
 
