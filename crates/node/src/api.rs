@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_causal::Sibling;
 use quorate_protocol::{Answer, Header, Merge, Message, Request, Trace};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::DurableUpTo;
@@ -318,8 +319,8 @@ pub struct RequestLogConfig {
 pub struct Overwrite {
     /// The new values, as records contain them.
     pub by: Vec<Bytes>,
-    /// The values that they have replaced.
-    pub replaced: Vec<Bytes>,
+    /// The values that they have replaced. The data of an expired value may be deleted already.
+    pub replaced: Vec<Sibling>,
 }
 
 /// What this node's own replica has done for a request that this node coordinates.

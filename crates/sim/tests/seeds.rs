@@ -128,6 +128,11 @@ fn seeds_with_a_focus_hold() {
         println!("{}", profile.name);
         hold((0..4).map(|seed| (seed, profile.clone())), &[]);
     }
+    // A put without a context replaces an extended value whose data its coordinator has deleted.
+    let profile = Profile::ALL
+        .into_iter()
+        .find(|one| one.name == "missed-extensions");
+    hold([(891_100_122, profile.unwrap())], &[]);
 }
 
 #[test]

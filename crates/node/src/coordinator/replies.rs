@@ -78,11 +78,10 @@ impl Coordinator {
                 cx.emit(Event::Siblings);
             }
             if self.request_log.overwrites && !written.overwritten.is_empty() {
-                let replaced = written.overwritten.iter().map(|s| s.payload.clone());
                 let change = Record::decode(&written.delta).expect("it was just encoded");
                 cx.output(Output::Overwrite(Overwrite {
                     by: change.live().iter().map(|s| s.payload.clone()).collect(),
-                    replaced: replaced.collect(),
+                    replaced: written.overwritten.clone(),
                 }));
             }
         }

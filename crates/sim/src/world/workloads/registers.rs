@@ -153,7 +153,13 @@ impl World {
     /// values count like those in a context. Otherwise the report is ignored, so the oracle finds
     /// them lost.
     pub(crate) fn on_overwrite(&mut self, overwrite: &Overwrite) {
-        let (by, replaced) = (value_ids(&overwrite.by), value_ids(&overwrite.replaced));
+        // A replica deletes the data of a value that has expired there. The dot still names it.
+        let replaced = overwrite.replaced.iter().map(|value| {
+            let sent = self.dots.get(&value.range.dot);
+            let sent = sent.filter(|_| value.has_no_data());
+            sent.map_or(&value.payload, |(_, payload, _)| payload)
+        });
+        let (by, replaced) = (value_ids(&overwrite.by), value_ids(replaced));
         self.overwriting.extend(&by);
         let clients = self.clients.iter_mut();
         let under_way = clients.flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));
