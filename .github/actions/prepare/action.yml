@@ -21,7 +21,7 @@ runs:
       with:
         init-shell: none
 
-    # RocksDB takes 13 minutes of CPU time without the compiler cache.
+    # RocksDB takes nine minutes of CPU time without the compiler cache.
     - uses: actions/cache@v4
       with:
         path: ${{ env.CCACHE_DIR }}
