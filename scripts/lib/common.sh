@@ -4,6 +4,8 @@
 
 # The oldest Rust that builds the workspace. Keep it equal to `rust-version` in Cargo.toml.
 readonly rust_minor_min=89
+# The CPU time of a release build without caches.
+readonly build_cpu_minutes=24
 
 # Relative paths in the caller's arguments are relative to this folder.
 readonly caller_dir=$PWD
@@ -218,7 +220,7 @@ show_rocksdb_progress() {
         [ "$compiled" -gt 0 ] && [ "$compiled" -lt "$all" ] || continue
         started=${started:-$((SECONDS - 15))}
         left=$(((SECONDS - started) * (all - compiled) / compiled / 60 + 1))
-        note "RocksDB: $compiled of $all files, about $left minutes left"
+        note "RocksDB: $compiled of $all files, about $left minutes left. Quorate follows."
     done
 }
 
@@ -227,8 +229,11 @@ build_release() {
     local target began progress code=0
     target=$(target_dir) || return 1
     if [ ! -x "$target/release/quorate" ]; then
-        note "The first build on a machine compiles RocksDB. That takes 13 minutes of CPU time,"
-        note "shared by $(nproc) cores. Later builds get the result from ccache."
+        # The largest crates wait for each other, however many cores there are.
+        local minutes=$((build_cpu_minutes / $(nproc) + 1))
+        note "The first build compiles about 270 crates, RocksDB, and then Quorate itself."
+        note "Expect about $((minutes > 6 ? minutes : 6)) minutes on these $(nproc) cores."
+        note "RocksDB is a third of that. Later builds get it from ccache."
     fi
     began=$(mktemp)
     # The progress must not hold standard output open, because the caller reads it to its end.
