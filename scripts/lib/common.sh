@@ -231,7 +231,7 @@ build_release() {
     if [ ! -x "$target/release/quorate" ]; then
         # The largest crates wait for each other, however many cores there are.
         local minutes=$((build_cpu_minutes / $(nproc) + 1))
-        note "The first build compiles about 270 crates, RocksDB, and then Quorate itself."
+        note "The first build compiles about 300 crates, RocksDB, and then Quorate itself."
         note "Expect about $((minutes > 6 ? minutes : 6)) minutes on these $(nproc) cores."
         note "RocksDB is a third of that. Later builds get it from ccache."
     fi
