@@ -157,8 +157,8 @@ fn shown(record: &Record, now_ms: u64) -> Result<Option<WholeValue>, DecodeError
 
 /// The change that a client's write makes: a put, or a delete if `new` is `None`.
 ///
-/// As for registers, the change includes the tombstones that the read before it has found. Perhaps
-/// only one replica has them so far.
+/// The change replaces all values that the read before it has found. So it includes the tombstones
+/// of that read, too. Perhaps only one replica has them so far.
 fn put(
     new: Option<&NewValue>,
     context: Option<&CausalContext>,

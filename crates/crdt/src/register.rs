@@ -133,11 +133,12 @@ fn put(
         }
         // Every put removes the values that have expired here, unless the read has found an
         // extension. No client is shown them any more, so no client could resolve them, and a key
-        // with frequent puts would exceed its limits.
+        // with frequent puts would exceed its limits. A value that the read has found replaced gets
+        // its tombstone together with its replacement.
         let all = inputs.merged();
         for sibling in own.live() {
-            let merged = all.find(sibling.range.dot).unwrap_or(sibling);
-            if context.is_none() || merged.is_expired(now_ms) {
+            let merged = all.find(sibling.range.dot);
+            if context.is_none() || merged.is_some_and(|value| value.is_expired(now_ms)) {
                 removed.insert_range(sibling.range);
             }
         }

@@ -70,8 +70,8 @@ pub struct WriteInputs<'a> {
     pub own: &'a Record,
     /// The merged records of a read quorum, if it was asked first. Otherwise empty.
     pub read: &'a Record,
-    /// Whether a read quorum was asked first. The change then includes the removals that the read
-    /// found, because the answer to the client is based on them.
+    /// Whether a read quorum was asked first. The change of a CRDT then includes the removals that
+    /// the read found, because the answer to the client is based on them.
     pub was_read: bool,
     /// Whether the write had a condition, which is true for these records.
     pub is_conditional: bool,

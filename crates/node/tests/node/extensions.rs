@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
@@ -51,13 +52,29 @@ fn a_put_that_keeps_siblings_carries_no_tombstones_of_its_read() {
     c.lose(0, 1);
     c.run_for(LIFE);
     assert!(c.live(1, KEY).contains(&"old".to_owned()));
+    assert_put_removes_no_replaced_value(&mut c, &old);
+}
 
+/// The coordinator's own copy has expired, and the read finds that "new" has replaced the value.
+#[test]
+fn a_put_does_not_remove_an_expired_copy_of_a_replaced_value() {
+    let mut c = cluster(BucketKind::Register);
+    let old = c.store(0, short(put(KEY, "old")).with(w(3))).context();
+    extend_without_n2(&mut c);
+    c.ask(0, put(KEY, "new").having_seen(&old));
+    c.settle_without(|e| e.to == 2);
+    c.lose(0, 2);
+    assert_put_removes_no_replaced_value(&mut c, &old);
+}
+
+/// n2 coordinates a put that reads first. No merge may remove `old` without bringing "new".
+fn assert_put_removes_no_replaced_value(c: &mut Cluster, old: &Bytes) {
     c.ask(2, put(KEY, "other").keeping_all());
     assert_eq!(c.in_flight(is_read), 1);
     c.settle_without(is_merge);
-    let merges = c.hold(|e| is_merge(e) && e.to == 1);
+    let merges = c.hold(is_merge);
     assert!(!merges.is_empty());
-    let old = c.opened(KEY, &old);
+    let old = c.opened(KEY, old);
     for merge in merges.iter().filter_map(Envelope::as_merge) {
         let change = Record::decode(&merge.changes[0].record).unwrap();
         let replaces_old = change.live().iter().any(|s| s.payload == payload("new"));

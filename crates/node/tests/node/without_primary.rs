@@ -169,6 +169,21 @@ fn a_restored_replica_checks_no_condition_against_a_deleted_value() {
     assert!(call_during_recovery(&mut c, (at + 1) % 3, false, create).is_written());
 }
 
+/// Only the restored replica has "unconfirmed". A replica that got its tombstone alone would have
+/// neither this value nor the one that it has replaced.
+#[test]
+fn a_restored_replica_sends_no_tombstone_of_an_unconfirmed_value() {
+    let mut c = Cluster::expiring(3, BucketKind::Register);
+    let at = restore_between(&mut c, put(KEY, "first"), put(KEY, "second"));
+    let unconfirmed = record_with(&[(foreign(2), "unconfirmed")], &[foreign(1)]);
+    c.store_record(at, KEY, &unconfirmed);
+    assert!(c.record(at, KEY).tombstones().contains(foreign(1)));
+    call_during_recovery(&mut c, at, true, expire(Lifetime::Ms(ms(HOUR))));
+    let other = c.record((at + 1) % 3, KEY);
+    assert!(other.ends().any(|(_, end)| end.is_some()));
+    assert!(other.find(foreign(2)).is_some() || !other.tombstones().contains(foreign(1)));
+}
+
 #[test]
 fn increments_go_on_while_one_primary_is_down_and_another_recovers() {
     let mut c = Cluster::expiring(5, BucketKind::Redis);

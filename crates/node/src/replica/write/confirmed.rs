@@ -93,13 +93,12 @@ impl<W> Replica<W> {
         if own.live().iter().all(is_confirmed) {
             return Cow::Borrowed(own);
         }
-        // An unconfirmed value may have replaced a value of the read. Its tombstone is left out
-        // with it, or the result would have neither value. Values that this vnode has written since
-        // its start keep their tombstones, because their successors are confirmed.
+        // An unconfirmed value may have replaced others. Their tombstones are left out with it, or
+        // the answer or another replica would have neither value. Values of the read that this
+        // vnode has written since its start keep theirs, because their successors are confirmed.
         let found = read.live().iter().map(|value| value.range.dot);
-        let found: DotSet = found.filter(|dot| !generator.has_created(*dot)).collect();
-        let mut tombstones = own.tombstones().clone();
-        tombstones.subtract(&found);
+        let created: DotSet = found.filter(|dot| generator.has_created(*dot)).collect();
+        let tombstones = own.tombstones().intersection(&created);
         let live = own.live().iter().filter(|value| is_confirmed(value));
         Cow::Owned(Record::from_parts(live.cloned().collect(), tombstones))
     }
