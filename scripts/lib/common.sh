@@ -109,7 +109,7 @@ install_packages() {
     if ! $may_install; then
         case ${missing[*]} in
         ccache | clang | 'clang ccache')
-            note "Not installed: ${missing[*]}. RocksDB compiles in twice the time without clang."
+            note "Not installed: ${missing[*]}. RocksDB compiles more slowly without clang."
             note "Without ccache, it is compiled again for every clone and profile."
             return 0
             ;;
@@ -214,13 +214,15 @@ show_rocksdb_progress() {
         "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/librocksdb-sys-*/rocksdb_lib_sources.txt \
         2>/dev/null | head -n 1)
     all=$(wc -l 2>/dev/null <"${sources:-/dev/null}") || return 0
+    all=$((all / $(sed -n 's/^files_per_unit=//p' scripts/cxx) + 1))
     while sleep 15; do
-        compiled=$(find "$out" -path '*/librocksdb-sys-*' -name '*.o' -newer "$began" 2>/dev/null |
-            wc -l)
+        # The unity build leaves all objects empty but one for each unit.
+        compiled=$(find "$out" -path '*/librocksdb-sys-*' -name '*.o' -size +100k -newer "$began" \
+            2>/dev/null | wc -l)
         [ "$compiled" -gt 0 ] && [ "$compiled" -lt "$all" ] || continue
         started=${started:-$((SECONDS - 15))}
         left=$(((SECONDS - started) * (all - compiled) / compiled / 60 + 1))
-        note "RocksDB: $compiled of $all files, about $left minutes left. Quorate follows."
+        note "RocksDB: $compiled of $all parts, about $left minutes left. Quorate follows."
     done
 }
 

@@ -62,7 +62,8 @@ install_missing() {
     if has apt-get && ! compgen -G '/var/lib/apt/lists/*_Packages*' >/dev/null; then
         as_root apt-get -qq update
     fi
-    if will_run format clippy && ! { cargo fmt --version && cargo clippy --version; } &>/dev/null; then
+    if will_run format clippy &&
+        ! { cargo fmt --version && cargo clippy --version; } &>/dev/null; then
         has rustup || die "rustfmt or clippy is missing." "Install this Rust's packages of both."
         rustup component add rustfmt clippy
     fi
@@ -79,8 +80,8 @@ preflight() {
     announce lint ruff "Ruff"
     announce deploy check-deploy "two schema validators"
     announce processes tmp/object-storage "moto, an S3 server,"
-    announce redis-py redis "redis-py"
-    announce redis redis "Redis clients and HAProxy"
+    announce redis-py redis "Redis clients for Python, and frameworks that use them,"
+    announce redis redis/node "Redis clients for Node.js"
     announce http-api http-api "Schemathesis and three client generators"
     announce console console-tests "TypeScript and Playwright"
     has promtool || announce alerts monitoring "promtool"
