@@ -209,18 +209,18 @@ target_dir() {
 # killed.
 show_rocksdb_progress() {
     local out=$1/build began=$2 sources all compiled left started=
-    # shellcheck disable=SC2012  # cargo's folders have plain names
-    sources=$(ls -t \
-        "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/librocksdb-sys-*/rocksdb_lib_sources.txt \
-        2>/dev/null | head -n 1)
-    all=$(wc -l 2>/dev/null <"${sources:-/dev/null}") || return 0
-    all=$((all / $(sed -n 's/^files_per_unit=//p' scripts/cxx) + 1))
     while sleep 15; do
+        # On a new machine, cargo downloads the sources first.
+        # shellcheck disable=SC2012  # cargo's folders have plain names
+        sources=$(ls -t \
+            "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/librocksdb-sys-*/rocksdb_lib_sources.txt \
+            2>/dev/null | head -n 1) || continue
+        all=$(($(wc -l <"$sources") / $(sed -n 's/^files_per_unit=//p' scripts/cxx) + 1))
         # The unity build leaves all objects empty but one for each unit.
         compiled=$(find "$out" -path '*/librocksdb-sys-*' -name '*.o' -size +100k -newer "$began" \
-            2>/dev/null | wc -l)
+            2>/dev/null | wc -l) || continue
         [ "$compiled" -gt 0 ] && [ "$compiled" -lt "$all" ] || continue
-        started=${started:-$((SECONDS - 15))}
+        started=${started:-$((SECONDS - 45))}
         left=$(((SECONDS - started) * (all - compiled) / compiled / 60 + 1))
         note "RocksDB: $compiled of $all parts, about $left minutes left. Quorate follows."
     done
