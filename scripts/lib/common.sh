@@ -5,7 +5,7 @@
 # The oldest Rust that builds the workspace. Keep it equal to `rust-version` in Cargo.toml.
 readonly rust_minor_min=89
 # The CPU time of a release build without caches.
-readonly build_cpu_minutes=24
+readonly build_cpu_minutes=28
 
 # Relative paths in the caller's arguments are relative to this folder.
 readonly caller_dir=$PWD
