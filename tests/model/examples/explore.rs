@@ -8,9 +8,9 @@
 //! ```
 //!
 //! All arguments are optional. The defaults are `writes=2 puts=2 moves=0 at-most=1 contexts=fresh
-//! lazy-purges=false order=breadth seconds=600 threads=1`, with all faults. No operation is
-//! interleaved and no rule is left out by default. `order=depth` needs a tenth of the memory, but
-//! its counter-examples are not the shortest.
+//! large-tombstones=false repairs=0 order=breadth seconds=600 threads=1`, with all faults. No
+//! operation is interleaved and no rule is left out by default. `order=depth` needs a tenth of the
+//! memory, but its counter-examples are not the shortest.
 
 use std::time::Duration;
 
@@ -41,7 +41,10 @@ fn run() -> Result<(), String> {
             "puts" => bounds.puts = number()?,
             "moves" => bounds.moves = number()?.min(9) as u8,
             "at-most" => bounds.faults_max = number()?,
-            "lazy-purges" => bounds.lazy_purges = value.parse().map_err(|_| word.clone())?,
+            "repairs" => bounds.repairs = number()?.min(9) as u8,
+            "large-tombstones" => {
+                bounds.large_tombstones = value.parse().map_err(|_| word.clone())?;
+            }
             "seconds" => seconds = number()?,
             "threads" => threads = number()?,
             "order" => {

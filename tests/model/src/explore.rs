@@ -5,7 +5,7 @@ use stateright::{Model, Property};
 use crate::judge::{Breach, judge};
 use crate::replica::{Dots, Peers, Replica};
 use crate::rules::Rules;
-use crate::world::{Begun, Check, Fault, MAX_WRITES, REPLICAS, Round, World};
+use crate::world::{Begun, Check, Fault, MAX_WRITES, REPLICAS, Round, World, WriteKind};
 
 /// The contexts that clients send with their writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +46,10 @@ pub struct Bounds {
     pub contexts: Contexts,
     /// The operations that take several steps.
     pub interleaved: Interleaved,
-    /// Whether each purge may be lazy or eager. Then a replica may also rewrite its index row at
-    /// any time.
-    pub lazy_purges: bool,
+    /// Whether any put may find its tombstones too large for a self-contained record.
+    pub large_tombstones: bool,
+    /// The maximum number of read repairs in one run.
+    pub repairs: u8,
     /// The rules of the protocol.
     pub rules: Rules,
 }
@@ -60,8 +61,8 @@ pub enum Step {
     Write {
         /// The coordinator.
         at: usize,
-        /// True for a put, false for a delete.
-        put: bool,
+        /// The kind of the write.
+        kind: WriteKind,
         /// The dots that the write removes.
         context: Dots,
     },
@@ -138,16 +139,15 @@ pub enum Step {
         /// The replica.
         at: usize,
     },
-    /// The same, without rewriting a record that has live values.
-    PurgeLazily {
-        /// The replica.
-        at: usize,
+    /// A read sends a repair.
+    Read {
+        /// The replica that the read repairs.
+        target: usize,
+        /// The replicas that answer the read.
+        heard: Peers,
     },
-    /// A replica writes the key's row in the tombstone index again.
-    RewriteIndexRow {
-        /// The replica.
-        at: usize,
-    },
+    /// The read repair arrives.
+    Repair,
     /// The directory of a replica is copied.
     Copy {
         /// The replica.
@@ -197,7 +197,8 @@ impl Bounds {
             moves: 0,
             contexts: Contexts::Fresh,
             interleaved: Interleaved::default(),
-            lazy_purges: false,
+            large_tombstones: false,
+            repairs: 0,
             rules: Rules::default(),
         }
     }
@@ -238,7 +239,7 @@ impl Bounds {
                     return false;
                 }
             }
-            Step::Write { at, put, context } => world.write(at, put, context, rules),
+            Step::Write { at, kind, context } => world.write(at, kind, context, rules),
             Step::Deliver { write, at } => world.deliver(write, at, rules),
             Step::Hint { write, at } => world.hint(write, at, rules),
             Step::Exchange { by, with } => {
@@ -269,9 +270,13 @@ impl Bounds {
             }
             Step::BeginRound { at } => world.begin_round(at, rules),
             Step::Ask { at } => world.ask(at, rules),
-            Step::Purge { at } => world.purge(at, false, rules),
-            Step::PurgeLazily { at } => world.purge(at, true, rules),
-            Step::RewriteIndexRow { at } => world.replicas[at].rewrite_index_row(),
+            Step::Purge { at } => world.purge(at),
+            Step::Read { target, heard } => {
+                if !world.read(target, heard, rules) {
+                    return false;
+                }
+            }
+            Step::Repair => world.deliver_repair(rules),
             Step::Copy { at } => world.copy = Some((at as u8, world.replicas[at])),
             Step::Rollback => {
                 if let Some((at, replica)) = world.copy.take() {
@@ -286,6 +291,9 @@ impl Bounds {
             }
         }
         world.normalize();
+        if !self.may(world, Fault::LateHint) {
+            world.clear_delivered_messages();
+        }
         if self.faults.iter().filter(|f| f.destroys_data()).count() < 2 || self.faults_max < 2 {
             world.clear_recorded_removals();
         }
@@ -316,7 +324,7 @@ impl Bounds {
             }
         }
         for at in 0..REPLICAS {
-            if world.round.is_none() && world.replicas[at].record.tombstones != 0 {
+            if world.round.is_none() && world.replicas[at].record.indexed_tombstones() != 0 {
                 steps.push(if self.interleaved.rounds {
                     Step::BeginRound { at }
                 } else {
@@ -325,10 +333,6 @@ impl Bounds {
             }
             if world.purging.1 & 1 << at != 0 {
                 steps.push(Step::Purge { at });
-                steps.extend(self.lazy_purges.then_some(Step::PurgeLazily { at }));
-            }
-            if world.replicas[at].lazily_purged != 0 {
-                steps.push(Step::RewriteIndexRow { at });
             }
         }
         steps.extend(
@@ -337,6 +341,37 @@ impl Bounds {
                 .into_iter()
                 .map(|at| Step::Ask { at }),
         );
+    }
+
+    fn writes(&self, world: &World, steps: &mut Vec<Step>) {
+        if usize::from(world.issued) >= self.writes {
+            return;
+        }
+        let contexts = self.contexts(world);
+        let may_put = world.generated().count_ones() < self.puts;
+        for at in 0..REPLICAS {
+            for &context in [0].iter().chain(&contexts) {
+                let write = |kind| Step::Write { at, kind, context };
+                if may_put {
+                    steps.push(write(WriteKind::Put));
+                    steps.extend(self.large_tombstones.then(|| write(WriteKind::LargePut)));
+                }
+                if context != 0 {
+                    steps.push(write(WriteKind::Delete));
+                }
+            }
+        }
+    }
+
+    fn read_repairs(&self, world: &World, steps: &mut Vec<Step>) {
+        if world.repair.is_some() {
+            steps.push(Step::Repair);
+        } else if world.repairs < self.repairs {
+            for target in 0..REPLICAS {
+                let quorums = (0..1 << REPLICAS).filter(|heard| heard & 1 << target != 0);
+                steps.extend(quorums.map(|heard| Step::Read { target, heard }));
+            }
+        }
     }
 
     fn faults(&self, world: &World, steps: &mut Vec<Step>) {
@@ -378,33 +413,7 @@ impl Model for Bounds {
     }
 
     fn actions(&self, world: &World, steps: &mut Vec<Step>) {
-        if usize::from(world.issued) < self.writes {
-            let contexts = self.contexts(world);
-            let may_put = world.generated().count_ones() < self.puts;
-            for at in 0..REPLICAS {
-                if may_put {
-                    steps.push(Step::Write {
-                        at,
-                        put: true,
-                        context: 0,
-                    });
-                }
-                for &context in &contexts {
-                    if may_put {
-                        steps.push(Step::Write {
-                            at,
-                            put: true,
-                            context,
-                        });
-                    }
-                    steps.push(Step::Write {
-                        at,
-                        put: false,
-                        context,
-                    });
-                }
-            }
-        }
+        self.writes(world, steps);
         for write in 0..usize::from(world.issued) {
             for at in 0..REPLICAS {
                 if world.writes[write].pending & 1 << at != 0 {
@@ -415,6 +424,7 @@ impl Model for Bounds {
             }
         }
         self.interactions(world, steps);
+        self.read_repairs(world, steps);
         self.faults(world, steps);
     }
 
@@ -490,6 +500,7 @@ fn renamed(world: &World, to: [usize; 3]) -> World {
     }
     next.copy = world.copy.map(|(at, old)| (name(at), replica(&old)));
     next.synced = world.synced.map(|(at, old)| (name(at), replica(&old)));
+    next.repair = world.repair.map(|(at, record)| (name(at), record));
     next.purging.1 = peers(world.purging.1);
     next.round = world.round.map(|round| Round {
         collector: name(round.collector),

@@ -18,8 +18,11 @@ pub enum Breach {
     NeverRecovers,
     /// The replicas do not converge.
     Diverged,
-    /// Tombstones are never garbage-collected.
+    /// Tombstones of a record that is not self-contained are never garbage-collected.
     TombstonesStay,
+    /// One replica has the tombstone of a dot, and another replica never learns of this dot. So the
+    /// latter would accept a late copy of the value.
+    TombstoneNeverSpreads(Dots),
     /// The value of an acknowledged put is neither live nor superseded.
     Lost(Dots),
     /// A dot is live although an acknowledged write has removed it.
@@ -41,7 +44,7 @@ pub fn judge(world: &World, rules: Rules) -> Result<(), Breach> {
     if world.past_faults & Fault::RecordLoss.bit() == 0 {
         strict_reads(world)?;
     }
-    let live = converged_dots(world, rules)?;
+    let Converged { live, rejected } = converged(world, rules)?;
     let lost = world.guaranteed.live & !world.accounted(live);
     if lost != 0 {
         return Err(Breach::Lost(lost));
@@ -50,16 +53,29 @@ pub fn judge(world: &World, rules: Rules) -> Result<(), Breach> {
     if returned != 0 {
         return Err(Breach::Returned(returned));
     }
+    let records = world.replicas.iter().map(|r| r.record);
+    let accepted = records.fold(0, |all, r| all | r.tombstones) & !rejected;
+    if accepted != 0 {
+        return Err(Breach::TombstoneNeverSpreads(accepted));
+    }
     Ok(())
 }
 
-/// The dots that are live on all replicas once they have converged.
-fn converged_dots(world: &World, rules: Rules) -> Result<Dots, Breach> {
+/// The state of all replicas once they have converged.
+#[derive(Clone, Copy)]
+struct Converged {
+    /// The live dots.
+    live: Dots,
+    /// The dots whose values every replica would reject.
+    rejected: Dots,
+}
+
+fn converged(world: &World, rules: Rules) -> Result<Converged, Breach> {
     // The result depends on the replicas alone, and many worlds have the same replicas. So it is
     // cached.
     type Key = (Rules, [Replica; REPLICAS]);
     thread_local! {
-        static KNOWN: RefCell<HashMap<Key, Result<Dots, Breach>>> = RefCell::default();
+        static KNOWN: RefCell<HashMap<Key, Result<Converged, Breach>>> = RefCell::default();
     }
     let key = (
         rules,
@@ -83,11 +99,12 @@ fn converged_dots(world: &World, rules: Rules) -> Result<Dots, Breach> {
                 if replica.record.live != live {
                     return Err(Breach::Diverged);
                 }
-                if replica.record.tombstones != 0 {
+                if replica.record.indexed_tombstones() != 0 {
                     return Err(Breach::TombstonesStay);
                 }
             }
-            Ok(live)
+            let rejected = settled.replicas.iter().fold(!live, |all, r| all & r.seen());
+            Ok(Converged { live, rejected })
         });
     KNOWN.with_borrow_mut(|known| known.insert(key, stays));
     stays
@@ -127,7 +144,11 @@ pub fn settle(world: &World, rules: Rules) -> Option<World> {
         let before = world.clone();
         for by in 0..REPLICAS {
             for with in (0..REPLICAS).filter(|r| *r != by) {
-                let begun = world.begin(by, with);
+                let mut begun = world.begin(by, with);
+                if world.replicas[by].intact() {
+                    // An intact replica may adopt dots, but nothing must depend on that.
+                    begun.seen = 0;
+                }
                 world.finish(begun, rules);
                 for (by, dot) in world.missing_values() {
                     world.begin_check(by, dot);
@@ -144,8 +165,7 @@ pub fn settle(world: &World, rules: Rules) -> Option<World> {
                 world.ask(*next, rules);
             }
             for at in 0..REPLICAS {
-                // A lazy purge removes less than an eager one, so it is the harder case.
-                world.purge(at, true, rules);
+                world.purge(at);
             }
         }
         if world == before {

@@ -5,6 +5,7 @@
 //! - [`replica`]: one replica: the merge function, the filter for old values, and the votes. It
 //!   reduces a vnode's work on a record to bit sets.
 //! - [`world`]: three replicas, the messages between them, and the faults.
+//! - [`vote`] and [`read_repair`]: the outcome of a missing-value check, and read repair.
 //! - [`explore`]: the steps that the model checker may take, and when two worlds are equal.
 //! - [`judge`]: the invariants of every reachable world.
 //! - [`rules`]: the rules that can be left out. The checker must find a counter-example for each
@@ -21,8 +22,10 @@ pub mod explore;
 pub mod judge;
 pub mod layouts;
 pub mod ownership;
+pub mod read_repair;
 pub mod replica;
 pub mod rules;
 pub mod run;
+pub mod vote;
 pub mod witnesses;
 pub mod world;

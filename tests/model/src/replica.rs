@@ -16,6 +16,63 @@ pub struct Account {
     pub live: Dots,
     /// Tombstones: dots that are known to be removed.
     pub tombstones: Dots,
+    /// Whether this is the whole record that a put left at its coordinator, with the put's value
+    /// and at least one tombstone. Every replica gets these tombstones together with the value, so
+    /// they need no garbage collection (R14).
+    pub is_self_contained: bool,
+}
+
+impl Account {
+    /// A record that is not self-contained.
+    #[must_use]
+    pub fn new(live: Dots, tombstones: Dots) -> Self {
+        Account {
+            live,
+            tombstones,
+            is_self_contained: false,
+        }
+    }
+
+    /// The tombstones that the tombstone index lists. Garbage collection and exchanges of equal
+    /// values find no others.
+    #[must_use]
+    pub fn indexed_tombstones(self) -> Dots {
+        if self.is_self_contained {
+            0
+        } else {
+            self.tombstones
+        }
+    }
+
+    /// Merges two records without a clock, as the coordinator of a read does.
+    #[must_use]
+    pub fn merged(self, other: Account, rules: Rules) -> Self {
+        let tombstones = self.tombstones | other.tombstones;
+        Account::new((self.live | other.live) & !tombstones, tombstones)
+            .with_flag_of([self, other], rules)
+    }
+
+    /// The result of a merge is self-contained only if it equals an input that is self-contained.
+    fn with_flag_of(self, inputs: [Account; 2], rules: Rules) -> Self {
+        let is_equal = |input: &Account| {
+            input.live == self.live
+                && (input.tombstones == self.tombstones || rules.has(Defect::MergeKeepsFlag))
+        };
+        Account {
+            is_self_contained: inputs.iter().any(|i| i.is_self_contained && is_equal(i)),
+            ..self
+        }
+    }
+}
+
+/// Where an incoming record comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// A client's write, a hint or a read repair. The replica stores all its tombstones.
+    Write,
+    /// An exchange, a missing-value check or garbage collection. The replica does not store the
+    /// tombstones that it [ignores](Replica::ignores), unless the record brings a new value.
+    Replica,
 }
 
 /// The state of a replica.
@@ -23,9 +80,6 @@ pub struct Account {
 pub struct Replica {
     /// The record: the live dots, and the tombstones that are not garbage-collected yet.
     pub record: Account,
-    /// Tombstones that count as purged, but are still in the stored record. The key then has no row
-    /// in the tombstone index, so `record` has no tombstones. Only tracked with lazy purges.
-    pub lazily_purged: Dots,
     /// The vnode's own clock: all dots that were applied here, live or removed. The replica votes
     /// on these dots.
     pub own: Dots,
@@ -96,9 +150,16 @@ impl Replica {
     }
 
     /// Merges incoming data. All data except [`Replica::restore`] comes in here.
-    pub fn merge(&mut self, incoming: Account, rules: Rules) {
+    pub fn merge(&mut self, incoming: Account, source: Source, rules: Rules) {
         let before = self.record;
-        let stored = incoming.tombstones & (self.record.live | !self.ignores(rules));
+        let brings_value = incoming.live & !self.seen() != 0;
+        let ignored = match source {
+            Source::Write if rules.has(Defect::AdoptedRemovalIgnored) => self.adopted,
+            Source::Write => 0,
+            Source::Replica if brings_value && !rules.has(Defect::FiltersTombstonesOfValue) => 0,
+            Source::Replica => self.ignores(rules),
+        };
+        let stored = incoming.tombstones & (self.record.live | !ignored);
         self.record.live &= !incoming.tombstones;
         self.record.tombstones |= stored;
         let kept_out = if rules.has(Defect::NoFilter) {
@@ -109,40 +170,30 @@ impl Replica {
         self.record.live |= incoming.live & !kept_out & !self.record.tombstones;
         self.apply(incoming.live & !kept_out | stored);
         self.recorded_removals |= stored;
-        if self.record != before {
-            self.lazily_purged = 0;
-        }
+        self.record = self.record.with_flag_of([before, incoming], rules);
     }
 
-    /// Purges confirmed tombstones. A lazy purge does not rewrite a record with live values. It
-    /// deletes the key's row in the tombstone index, so it purges all tombstones or none.
-    pub fn purge(&mut self, confirmed: Dots, is_lazy: bool, rules: Rules) {
+    /// Purges confirmed tombstones. If some remain, the tombstone index lists them.
+    pub fn purge(&mut self, confirmed: Dots) {
         let left = self.record.tombstones & !(confirmed & self.seen());
-        if !is_lazy || self.record.live == 0 {
-            self.record.tombstones = left;
-        } else if left == 0 || rules.has(Defect::PurgesUnconfirmed) {
-            self.delete_index_row();
+        if left != self.record.tombstones {
+            self.record = Account::new(self.record.live, left);
         }
     }
 
-    fn delete_index_row(&mut self) {
-        self.lazily_purged |= std::mem::take(&mut self.record.tombstones);
-    }
-
-    /// Writes the index row again, for example because it is corrupt. Lazily purged tombstones then
-    /// count again.
-    pub fn rewrite_index_row(&mut self) {
-        self.record.tombstones |= std::mem::take(&mut self.lazily_purged);
-    }
-
-    /// Restores dots that this replica has lost. This is not a merge, so the filter for old values
-    /// does not apply (R3).
-    pub fn restore(&mut self, dots: Dots) {
-        let dots = dots & !self.record.tombstones;
-        self.record.live |= dots;
-        self.lazily_purged = 0;
-        self.recorded_removals &= !dots;
-        self.apply(dots);
+    /// Restores a dot that this replica has lost, and merges `theirs`, the record of the replicas
+    /// that hold the dot. The filter for old values does not apply to the restored dot (R3).
+    pub fn restore(&mut self, dot: Dots, theirs: Account, rules: Rules) {
+        if dot & (self.record.live | self.record.tombstones) != 0 {
+            return;
+        }
+        self.record.live |= dot;
+        self.recorded_removals &= !dot;
+        self.apply(dot);
+        if !rules.has(Defect::RestoresValueAlone) {
+            self.merge(theirs, Source::Write, rules);
+        }
+        self.record.is_self_contained = false;
     }
 
     fn apply(&mut self, dots: Dots) {
@@ -209,6 +260,6 @@ impl Replica {
     /// removals whose tombstones were garbage-collected, but not the others.
     pub fn lose_record(&mut self) {
         self.recorded_removals &= !self.record.tombstones;
-        (self.record, self.lazily_purged) = (Account::default(), 0);
+        self.record = Account::default();
     }
 }

@@ -68,13 +68,25 @@ pub enum Defect {
     NobodyHoldsRemoves,
     /// A round continues although a replica lost state after it had confirmed.
     ConfirmationOutlivesLoss,
-    /// A lazy purge deletes the index row although the record has unconfirmed tombstones.
-    PurgesUnconfirmed,
+    /// A put makes its record self-contained, but sends only its context to the other replicas.
+    PutSendsContextAlone,
+    /// A put that keeps a sibling sends all tombstones of the record, but only its own value.
+    PutOmitsSiblings,
+    /// The result of a merge is self-contained although it has gained further tombstones.
+    MergeKeepsFlag,
+    /// An exchange brings a new value, and the replica ignores its tombstones of known dots.
+    FiltersTombstonesOfValue,
+    /// A replica restores a lost value without the tombstones of its record.
+    RestoresValueAlone,
+    /// A read repair sends only the values and tombstones that the target lacked during the read.
+    RepairSendsDifference,
+    /// A read repair also contains the target's own reply, with its tombstones.
+    RepairEchoesTombstones,
 }
 
 impl Defect {
     /// All defects.
-    pub const ALL: [Defect; 31] = [
+    pub const ALL: [Defect; 37] = [
         Defect::NoFilter,
         Defect::PurgeAtMajority,
         Defect::ConfirmBeforeSync,
@@ -105,13 +117,19 @@ impl Defect {
         Defect::UnansweredHolds,
         Defect::NobodyHoldsRemoves,
         Defect::ConfirmationOutlivesLoss,
-        Defect::PurgesUnconfirmed,
+        Defect::PutSendsContextAlone,
+        Defect::PutOmitsSiblings,
+        Defect::MergeKeepsFlag,
+        Defect::FiltersTombstonesOfValue,
+        Defect::RestoresValueAlone,
+        Defect::RepairSendsDifference,
+        Defect::RepairEchoesTombstones,
     ];
 }
 
 /// A set of defects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Rules(u32);
+pub struct Rules(u64);
 
 impl Rules {
     /// The protocol with these defects.

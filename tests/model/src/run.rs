@@ -124,8 +124,13 @@ impl fmt::Display for Counterexample {
 fn line(world: &World) -> String {
     let replica = |r: &Replica| {
         let recovering = if r.intact() { "" } else { ", recovering" };
+        let flag = if r.record.is_self_contained {
+            " (self-contained)"
+        } else {
+            ""
+        };
         format!(
-            "[live {:b}, tombstones {:b}, own {:b}, adopted {:b}{recovering}]",
+            "[live {:b}, tombstones {:b}{flag}, own {:b}, adopted {:b}{recovering}]",
             r.record.live, r.record.tombstones, r.own, r.adopted
         )
     };

@@ -1,7 +1,8 @@
 //! Three replicas, the messages between them, and every step that may happen.
 
-use crate::replica::{Account, DotStatus, Dots, Peers, Replica};
+use crate::replica::{Account, DotStatus, Dots, Peers, Replica, Source};
 use crate::rules::{Defect, Rules};
+use crate::vote::{CheckOutcome, check_outcome};
 
 /// The number of replicas. All are primaries of the one key.
 pub const REPLICAS: usize = 3;
@@ -74,12 +75,25 @@ fn count_destructive(past_faults: u8) -> usize {
         .count()
 }
 
+/// The kind of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteKind {
+    /// A put.
+    Put,
+    /// A put after which the tombstones are too large for a self-contained record.
+    LargePut,
+    /// A delete.
+    Delete,
+}
+
 /// A put or delete of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Write {
-    /// What the write sends to the replicas: its dot (none for a delete) and the dots that it
-    /// removes.
+    /// What the write sends to the replicas: its dot (none for a delete), and either its context or
+    /// all tombstones of the coordinator's record.
     pub change: Account,
+    /// The dots that the client removes.
+    pub context: Dots,
     /// The replicas that its message has not reached yet.
     pub pending: Peers,
     /// The coordinator.
@@ -138,6 +152,8 @@ pub struct Check {
     pub answers: [Option<DotStatus>; REPLICAS],
     /// The merged records that came with the answers.
     pub records: Account,
+    /// The same, but only of the replicas that hold the dot.
+    pub of_holders: Account,
     /// Whether the checking replica has learnt of a removal since the check started (R3).
     pub disturbed: bool,
 }
@@ -174,61 +190,14 @@ pub struct World {
     pub begun: Option<Begun>,
     /// The missing-value check in progress.
     pub check: Option<Check>,
+    /// The read repair in flight: its target and its record.
+    pub repair: Option<(u8, Account)>,
+    /// How many read repairs were sent.
+    pub repairs: u8,
     /// The dots that each replica has generated. Only tracked if a dot may be generated twice.
     pub generated_by: [Dots; REPLICAS],
     /// A dot that was generated twice, and the number of the second write.
     pub generated_twice: Option<(Dots, u8)>,
-}
-
-/// The outcome of a missing-value check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckOutcome {
-    /// The dot was removed.
-    Deleted,
-    /// The dot is live. A replica that lacks it has lost it.
-    Alive,
-    /// Too few replicas answered.
-    Inconclusive,
-}
-
-/// Derives the outcome from the answers of all primaries; `None` stands for a replica that did not
-/// answer.
-#[must_use]
-pub fn check_outcome(statuses: &[Option<DotStatus>; REPLICAS], rules: Rules) -> CheckOutcome {
-    let count = |status: Option<DotStatus>| statuses.iter().filter(|v| **v == status).count();
-    let (missing, unanswered) = (count(Some(DotStatus::Missing)), count(None));
-    let needed = if rules.has(Defect::OneVoteRemoves) {
-        1
-    } else {
-        MAJORITY
-    };
-    let held = count(Some(DotStatus::Live)) + count(Some(DotStatus::LiveUnsure));
-    // A tombstone is only purged after all replicas have seen its dot.
-    let never_purged = count(Some(DotStatus::Unseen)) > 0;
-    if count(Some(DotStatus::Removed)) > 0 {
-        CheckOutcome::Deleted
-    } else if rules.has(Defect::AlwaysRestored) || (never_purged && unanswered == 0 && held > 0) {
-        CheckOutcome::Alive
-    } else if count(Some(DotStatus::Live)) > 0 {
-        match () {
-            () if missing >= needed && !never_purged => CheckOutcome::Deleted,
-            () if missing + unanswered >= needed && !rules.has(Defect::UnansweredHolds) => {
-                CheckOutcome::Inconclusive
-            }
-            () => CheckOutcome::Alive,
-        }
-    } else if unanswered > 0 {
-        CheckOutcome::Inconclusive
-    } else if count(Some(DotStatus::LiveUnsure)) == 0 && !rules.has(Defect::NobodyHoldsRemoves) {
-        // There is nothing to remove, and the write may still arrive.
-        CheckOutcome::Inconclusive
-    } else if missing > 0 || count(Some(DotStatus::BootstrappedWithout)) > 0 {
-        CheckOutcome::Deleted
-    } else if count(Some(DotStatus::LiveUnsure)) > 0 {
-        CheckOutcome::Alive
-    } else {
-        CheckOutcome::Inconclusive
-    }
 }
 
 /// Iterates over the single dots of a set.
@@ -254,7 +223,7 @@ impl World {
                     let renewed = self
                         .generated_twice
                         .filter(|(_, by)| usize::from(*by) >= number);
-                    all |= write.change.tombstones & !renewed.map_or(0, |(dot, _)| dot);
+                    all |= write.context & !renewed.map_or(0, |(dot, _)| dot);
                 }
             }
         }
@@ -269,22 +238,31 @@ impl World {
 
     /// A client sends a write to coordinator `at`. The messages to the other replicas leave before
     /// anything is synced.
-    pub fn write(&mut self, at: usize, put: bool, context: Dots, rules: Rules) {
-        let number = usize::from(self.issued);
-        let live = if put { self.next_dot(at, rules) } else { 0 };
-        let change = Account {
-            live,
-            tombstones: context,
+    pub fn write(&mut self, at: usize, kind: WriteKind, context: Dots, rules: Rules) {
+        let live = match kind {
+            WriteKind::Put | WriteKind::LargePut => self.next_dot(at, rules),
+            WriteKind::Delete => 0,
         };
-        let pending = 0b111 & !(1 << at);
-        self.writes[number] = Write {
+        let mut change = Account::new(live, context);
+        self.merge(at, change, Source::Write, rules);
+        let record = &mut self.replicas[at].record;
+        if kind == WriteKind::Put && record.live == live && record.tombstones != 0 {
+            record.is_self_contained = true;
+            change = *record;
+            if rules.has(Defect::PutSendsContextAlone) {
+                change = Account::new(live, context);
+            }
+        } else if kind == WriteKind::Put && rules.has(Defect::PutOmitsSiblings) {
+            change.tombstones = record.tombstones;
+        }
+        self.writes[usize::from(self.issued)] = Write {
             change,
-            pending,
+            context,
+            pending: 0b111 & !(1 << at),
             coordinator: at as u8,
             open: true,
         };
         self.issued += 1;
-        self.merge(at, change, rules);
     }
 
     /// Generates the dot of the next write. It is the write's number, unless the mutant generates
@@ -313,9 +291,9 @@ impl World {
 
     /// Merges data into a replica. Every merge uses this function, because a missing-value check
     /// becomes void once its replica learns of a removal.
-    fn merge(&mut self, at: usize, incoming: Account, rules: Rules) {
+    fn merge(&mut self, at: usize, incoming: Account, source: Source, rules: Rules) {
         let before = self.replicas[at].record.tombstones;
-        self.replicas[at].merge(incoming, rules);
+        self.replicas[at].merge(incoming, source, rules);
         let heard = if rules.has(Defect::PullVoidByStoredAlone) {
             self.replicas[at].record.tombstones & !before
         } else {
@@ -337,18 +315,11 @@ impl World {
         let are_new = dots & (replica.record.live | !replica.ignores(rules)) != 0;
         if !are_new || rules.has(Defect::RemovalComesAlone) {
             // This merge makes a running missing-value check void, even if it changes nothing.
-            self.merge(
-                at,
-                Account {
-                    live: 0,
-                    tombstones: dots,
-                },
-                rules,
-            );
+            self.merge(at, Account::new(0, dots), Source::Replica, rules);
             return true;
         }
         let record = self.replicas[by].record;
-        self.merge(at, record, rules);
+        self.merge(at, record, Source::Replica, rules);
         false
     }
 
@@ -357,13 +328,13 @@ impl World {
         self.synced = self.synced.filter(|(r, _)| usize::from(*r) != at);
     }
 
-    /// A replica receives a write or a hint. It applies the write completely or not at all, and
-    /// returns whether it did.
+    /// A replica receives a write, a hint or a read repair. It applies the record completely or not
+    /// at all, and returns whether it did.
     ///
     /// It rejects a value that an adopted clock covers but that was never applied here, because no
     /// replica depends on this copy. During recovery it also rejects a value that the peer of the
     /// current exchange has seen. Such a value can only arrive with the exchange.
-    fn take(&mut self, at: usize, change: Account, rules: Rules) -> bool {
+    pub(crate) fn take(&mut self, at: usize, change: Account, rules: Rules) -> bool {
         let replica = &self.replicas[at];
         let recovery = self
             .begun
@@ -375,11 +346,11 @@ impl World {
             kept_out |= change.live & begun.seen & !replica.record.live;
         }
         if kept_out == 0 || rules.has(Defect::KeptOutIsAcknowledged) {
-            self.merge(at, change, rules);
+            self.merge(at, change, Source::Write, rules);
             return true;
         }
         if rules.has(Defect::WritesTakenInPart) {
-            self.merge(at, Account { live: 0, ..change }, rules);
+            self.merge(at, Account::new(0, change.tombstones), Source::Write, rules);
         }
         false
     }
@@ -396,7 +367,7 @@ impl World {
         let coordinator = usize::from(write.coordinator);
         self.sync(at);
         self.sync(coordinator);
-        let (dot, context) = (write.change.live, write.change.tombstones);
+        let (dot, context) = (write.change.live, write.context);
         self.guaranteed.live |= dot;
         self.guaranteed.gone |= context;
         if self.replicas[at].intact() && self.replicas[coordinator].intact() {
@@ -434,16 +405,16 @@ impl World {
         // The recovering replica may hold dots that its peer rejects, because they are older than
         // the loss. These dots have to be checked first.
         let mut doubtful = false;
-        let tombstones = self.replicas[with].record.tombstones;
+        let tombstones = self.replicas[with].record.indexed_tombstones();
         let mut differs = begun.record;
         if differs.is_none() && !rules.has(Defect::TombstonesStayBehind) {
             let mine = self.replicas[by].record;
             differs = Some(mine).filter(|_| !self.remove(by, with, tombstones, rules));
         }
         if let Some(sent) = differs {
-            self.merge(with, sent, rules);
+            self.merge(with, sent, Source::Replica, rules);
             let theirs = self.replicas[with].record;
-            self.merge(by, theirs, rules);
+            self.merge(by, theirs, Source::Replica, rules);
             doubtful = sent.live & !theirs.live & !theirs.tombstones != 0;
         }
         let recovering = !self.replicas[by].intact();
@@ -476,6 +447,7 @@ impl World {
             dot,
             answers,
             records,
+            of_holders: records,
             disturbed: false,
         });
     }
@@ -487,6 +459,10 @@ impl World {
             check.answers[at] = Some(replica.dot_status(check.dot, rules));
             check.records.live |= replica.record.live;
             check.records.tombstones |= replica.record.tombstones;
+            if replica.record.live & check.dot != 0 {
+                check.of_holders.live |= replica.record.live;
+                check.of_holders.tombstones |= replica.record.tombstones;
+            }
         }
     }
 
@@ -512,28 +488,29 @@ impl World {
                     check.records
                 };
                 let tombstones = records.tombstones | check.dot;
-                let removal = Account {
-                    live: records.live & !tombstones,
-                    tombstones,
-                };
+                let removal = Account::new(records.live & !tombstones, tombstones);
                 let by = usize::from(check.by);
                 for at in (0..REPLICAS).filter(|r| *r == by || holds(&check.answers[*r])) {
-                    self.merge(at, removal, rules);
+                    self.merge(at, removal, Source::Replica, rules);
                 }
             }
             // The value can only be restored if one of the answers contained it.
             CheckOutcome::Alive if check.answers.iter().any(holds) => {
                 if !check.disturbed || rules.has(Defect::PullNotVoid) {
-                    self.replicas[usize::from(check.by)].restore(check.dot);
+                    self.replicas[usize::from(check.by)].restore(
+                        check.dot,
+                        check.of_holders,
+                        rules,
+                    );
                 }
             }
             CheckOutcome::Alive | CheckOutcome::Inconclusive => {}
         }
     }
 
-    /// A collector starts a round with all its tombstones.
+    /// A collector starts a round with all its indexed tombstones.
     pub fn begin_round(&mut self, collector: usize, rules: Rules) {
-        let dots = self.replicas[collector].record.tombstones;
+        let dots = self.replicas[collector].record.indexed_tombstones();
         if dots == 0 {
             return;
         }
@@ -601,9 +578,9 @@ impl World {
     }
 
     /// A replica purges the confirmed tombstones.
-    pub fn purge(&mut self, at: usize, is_lazy: bool, rules: Rules) {
+    pub fn purge(&mut self, at: usize) {
         self.purging.1 &= !(1 << at);
-        self.replicas[at].purge(self.purging.0, is_lazy, rules);
+        self.replicas[at].purge(self.purging.0);
         if self.purging.1 == 0 {
             self.purging.0 = 0;
         }
@@ -675,7 +652,7 @@ impl World {
             let begun = self.begin(at, with);
             self.finish(begun, rules);
         }
-        self.merge(at, old.record, rules);
+        self.merge(at, old.record, Source::Replica, rules);
         self.replicas[at].adopt(old.seen(), at, rules);
         self.replicas[at].intact() && self.replicas[at].unexplained(live) == 0
     }
@@ -729,6 +706,13 @@ impl World {
         {
             // Strict reads are not checked any more.
             (self.guaranteed.strict_live, self.guaranteed.strict_gone) = (0, 0);
+        }
+    }
+
+    /// Forgets the messages that have reached all replicas. Only a late hint would need them.
+    pub fn clear_delivered_messages(&mut self) {
+        for write in self.writes.iter_mut().filter(|w| w.pending == 0) {
+            write.change = Account::new(write.change.live, 0);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Checks that the protocol satisfies its invariants within these bounds, in every order of steps.
 //!
-//! All tests together take half a minute of CPU time. Use `examples/explore.rs` for larger bounds.
+//! All tests together take about a minute of CPU time. Use `examples/explore.rs` for larger bounds.
 //! Each test prints the number of its states: `cargo test -p quorate-model --test holds --
 //! --nocapture`.
 
@@ -50,12 +50,12 @@ const AT_ONCE: Interleaved = Interleaved {
 
 #[test]
 fn writes_alone() {
-    holds("four writes, one a put", bounds(4, 1, &[]), 13_322);
+    holds("four writes, one a put", bounds(4, 1, &[]), 25_970);
     let any = Bounds {
         contexts: Contexts::Any,
         ..bounds(3, 2, &[])
     };
-    holds("three writes with contexts of any age", any, 86_435);
+    holds("three writes with contexts of any age", any, 138_161);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn any_one_fault() {
         contexts: Contexts::Any,
         ..bounds(2, 2, &Fault::ALL)
     };
-    holds("two writes with contexts of any age", any, 1_602_712);
+    holds("two writes with contexts of any age", any, 1_185_101);
 }
 
 #[test]
@@ -72,18 +72,18 @@ fn more_writes_and_one_fault() {
     holds(
         "a hint, three writes",
         bounds(3, 2, &[Fault::LateHint]),
-        118_137,
+        253_496,
     );
     let losses = [Fault::RecordLoss, Fault::Replacement];
     holds(
         "a loss, four writes, one a put",
         bounds(4, 1, &losses),
-        894_288,
+        1_383_168,
     );
     holds(
         "a crash, four writes, one a put",
         bounds(4, 1, &[Fault::Crash]),
-        178_325,
+        298_174,
     );
 }
 
@@ -101,7 +101,7 @@ fn interleaved_operations() {
     holds(
         "all interactions interleaved",
         interleaved(all, &[]),
-        72_418,
+        108_127,
     );
     let exchanges = Interleaved {
         exchanges: true,
@@ -111,20 +111,20 @@ fn interleaved_operations() {
     holds(
         "exchanges interleaved",
         interleaved(exchanges, &faults),
-        548_358,
+        708_669,
     );
     let checks = Interleaved {
         checks: true,
         ..AT_ONCE
     };
     let faults = [Fault::LateHint, Fault::RecordLoss];
-    holds("checks interleaved", interleaved(checks, &faults), 62_908);
+    holds("checks interleaved", interleaved(checks, &faults), 138_341);
     let rounds = Interleaved {
         rounds: true,
         ..AT_ONCE
     };
     let faults = [Fault::Crash, Fault::Rollback];
-    holds("rounds interleaved", interleaved(rounds, &faults), 640_543);
+    holds("rounds interleaved", interleaved(rounds, &faults), 864_514);
 }
 
 #[test]
@@ -134,40 +134,41 @@ fn two_faults() {
         ..bounds(2, 1, faults)
     };
     let losses = [Fault::Rollback, Fault::Replacement];
-    holds("a rollback and a replacement", pair(&losses), 373_881);
+    holds("a rollback and a replacement", pair(&losses), 468_834);
     let losses = [Fault::RecordLoss, Fault::Replacement];
-    holds("a loss and a replacement", pair(&losses), 50_178);
+    holds("a loss and a replacement", pair(&losses), 59_278);
 }
 
 #[test]
 fn replicas_that_move() {
     let moving = |moves, bounds| Bounds { moves, ..bounds };
     let rollback = bounds(2, 1, &[Fault::Rollback]);
-    holds("two moves and a rollback", moving(2, rollback), 112_578);
+    holds("two moves and a rollback", moving(2, rollback), 147_940);
     let loss = bounds(2, 1, &[Fault::RecordLoss, Fault::LateHint]);
     let loss = Bounds {
         faults_max: 2,
         ..loss
     };
-    holds("two moves, a loss and a hint", moving(2, loss), 18_489);
+    holds("two moves, a loss and a hint", moving(2, loss), 25_094);
     let pair = Bounds {
         faults_max: 2,
         ..bounds(2, 1, &[Fault::Rollback, Fault::RecordLoss])
     };
-    holds("a move, a rollback and a loss", moving(1, pair), 276_631);
+    holds("a move, a rollback and a loss", moving(1, pair), 342_497);
 }
 
 #[test]
-fn lazy_purges() {
-    let lazy = |bounds| Bounds {
-        lazy_purges: true,
-        ..bounds
-    };
-    holds("lazy purges, three puts", lazy(bounds(3, 3, &[])), 628_243);
+fn self_contained_records() {
+    holds("three puts", bounds(3, 3, &[]), 248_050);
     let faults = [Fault::LateHint, Fault::RecordLoss, Fault::Replacement];
-    holds(
-        "lazy purges, one fault",
-        lazy(bounds(2, 2, &faults)),
-        114_565,
-    );
+    let large = Bounds {
+        large_tombstones: true,
+        ..bounds(2, 2, &faults)
+    };
+    holds("small or large tombstones, one fault", large, 58_987);
+    let repair = Bounds {
+        repairs: 1,
+        ..bounds(2, 2, &[Fault::RecordLoss])
+    };
+    holds("a read repair and a loss", repair, 137_095);
 }

@@ -44,6 +44,12 @@ const ALL_INTERLEAVED: Interleaved = Interleaved {
     rounds: true,
 };
 
+/// The explorations of these defects have one read repair.
+const READ_REPAIR_DEFECTS: [Defect; 2] = [
+    Defect::RepairSendsDifference,
+    Defect::RepairEchoesTombstones,
+];
+
 /// The bounds within which the lack of a rule causes a violation: the maximum numbers of writes and
 /// puts, the faults (each at most once, all of them possible in one run), the operations that take
 /// several steps, and how often a replica may move.
@@ -59,7 +65,12 @@ impl Within {
             faults_max: faults.len() as u32,
             moves,
             interleaved,
-            lazy_purges: defects.contains(&Defect::PurgesUnconfirmed),
+            // Only the tombstones of such a put are garbage-collected.
+            large_tombstones: defects.contains(&Defect::RemovalComesAlone),
+            repairs: defects
+                .iter()
+                .any(|d| READ_REPAIR_DEFECTS.contains(d))
+                .into(),
             rules: Rules::without(defects),
             ..Bounds::small()
         };
@@ -72,9 +83,9 @@ impl Within {
 /// The violation that occurs without this rule, the number of steps to it, and the bounds; `None`
 /// if another rule backs this one up.
 fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
-    use Breach::{Lost, Returned, StrictRead};
+    use Breach::{Lost, Returned, StrictRead, TombstoneNeverSpreads};
     // The dot of the first write is 1.
-    let (lost, returned) = (Lost(1), Returned(1));
+    let (lost, returned, unknown) = (Lost(1), Returned(1), TombstoneNeverSpreads(1));
     Some(match defect {
         Defect::NoFilter => (Within(2, 1, &[], AT_ONCE, 0), StrictRead, 8),
         Defect::PurgeAtMajority => (Within(2, 1, &[], AT_ONCE, 0), StrictRead, 5),
@@ -86,7 +97,7 @@ fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
         Defect::AdoptedRemovalIgnored => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), returned, 5),
         Defect::KeptOutIsAcknowledged => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
         Defect::TombstonesStayBehind => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 6),
-        Defect::AdoptedVotes => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 3),
+        Defect::AdoptedVotes => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
         Defect::AdoptedIsMute => (Within(2, 1, &[Rollback], AT_ONCE, 2), returned, 12),
         Defect::RecoveringVotes => (
             Within(2, 1, &[RecordLoss, Replacement], AT_ONCE, 0),
@@ -102,7 +113,7 @@ fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
         Defect::DoubtIsComplete => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 11),
         Defect::OneExchangeRecovers => (Within(2, 1, &[Replacement], AT_ONCE, 0), StrictRead, 4),
         Defect::NeverSeenVotes => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 3),
-        Defect::OneVoteRemoves => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 3),
+        Defect::OneVoteRemoves => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), lost, 4),
         Defect::AlwaysRestored => (Within(2, 1, &[Replacement], AT_ONCE, 0), returned, 9),
         Defect::PullNotVoid | Defect::PullVoidByStoredAlone => {
             let faults = &[RecordLoss, Replacement];
@@ -115,7 +126,13 @@ fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
         Defect::ConfirmsUnapplied => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), StrictRead, 5),
         Defect::UnansweredHolds => (Within(2, 1, &[RecordLoss], ROUNDS, 0), returned, 13),
         Defect::NobodyHoldsRemoves => (Within(1, 1, &[RecordLoss, Crash], CHECKS, 0), lost, 12),
-        Defect::PurgesUnconfirmed => (Within(3, 3, &[], AT_ONCE, 0), StrictRead, 8),
+        Defect::PutSendsContextAlone => (Within(3, 2, &[], AT_ONCE, 0), unknown, 4),
+        Defect::PutOmitsSiblings => (Within(3, 3, &[], AT_ONCE, 0), StrictRead, 5),
+        Defect::MergeKeepsFlag => (Within(3, 3, &[], AT_ONCE, 0), unknown, 4),
+        Defect::FiltersTombstonesOfValue => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 4),
+        Defect::RestoresValueAlone => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 5),
+        Defect::RepairSendsDifference => (Within(3, 2, &[Crash], AT_ONCE, 0), unknown, 7),
+        Defect::RepairEchoesTombstones => (Within(3, 3, &[RecordLoss], AT_ONCE, 0), lost, 7),
         Defect::RoundOutlivesCollector
         | Defect::RecoveringConfirms
         | Defect::WritesPassRecovery
