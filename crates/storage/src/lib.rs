@@ -71,7 +71,7 @@ use bytes::Bytes;
 pub use batch::{Batch, Op, OpKind};
 pub use error::StorageError;
 pub use level::Level;
-pub use prefetch::{Guide, Priority, Row, Ticket, Wanted, WantedRange};
+pub use prefetch::{Guide, Priority, Row, Shortcut, Ticket, Wanted, WantedRange};
 
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
@@ -92,7 +92,7 @@ pub enum Family {
     /// Hints: writes that this node stores for other nodes.
     Hints,
     /// The leaves of the Merkle trees for anti-entropy: one small entry for each record that has a
-    /// live value.
+    /// live value. Overwrites read it instead of the record.
     Trees,
     /// An index of the records whose tombstones are not yet garbage-collected: one small entry
     /// each.
@@ -100,8 +100,7 @@ pub enum Family {
     /// An index of the records that have a value with a time to live, ordered by expiry time: one
     /// small entry each.
     Expiries,
-    /// What remains of garbage-collected tombstones: up to two small entries for each key, read
-    /// one by one.
+    /// What remains of garbage-collected tombstones: small entries for a few keys, read one by one.
     Purged,
 }
 

@@ -26,6 +26,17 @@ pub enum Wanted {
     Row(Row),
     /// The first rows of a range.
     Range(WantedRange),
+    /// One row, and further rows unless its value is enough.
+    Either(Shortcut, Vec<Row>),
+}
+
+/// A row whose value may make other rows needless.
+#[derive(Debug)]
+pub struct Shortcut {
+    /// The row, which need not exist.
+    pub row: Row,
+    /// Whether a value of the row is enough.
+    pub suffices: fn(&[u8]) -> bool,
 }
 
 /// The first rows of a range. The bounds are those of [`RowRange`].

@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 
 use super::{Cell, Image, MemoryDisk};
 use crate::prefetch::TicketHandle;
-use crate::{Family, Row, RowRange, Ticket, Wanted};
+use crate::{Family, Row, RowRange, Shortcut, Ticket, Wanted};
 
 /// A scan reads the disk once for this many bytes.
 const BLOCK_BYTES: usize = 4096;
@@ -33,6 +33,10 @@ pub(super) struct Cache {
 /// The key to which a scan seeks.
 fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
     range.to.filter(|_| range.reverse).unwrap_or(range.from)
+}
+
+fn suffices(image: &Image, Shortcut { row, suffices }: &Shortcut) -> bool {
+    matches!(image.family(row.0).get(&row.1[..]), Some(Cell::Sound(value)) if suffices(value))
 }
 
 impl Cache {
@@ -68,10 +72,14 @@ impl Cache {
         }
     }
 
-    pub(super) fn prefetch(&mut self, wanted: Vec<Wanted>) -> Option<Ticket> {
+    pub(super) fn prefetch(&mut self, image: &Image, wanted: Vec<Wanted>) -> Option<Ticket> {
+        let is_cached = |row: &Row| self.cached.contains(row) || self.announced.contains(row);
         let is_in_memory = |one: &Wanted| match one {
-            Wanted::Row(row) => self.cached.contains(row) || self.announced.contains(row),
+            Wanted::Row(row) => is_cached(row),
             Wanted::Range(_) => false,
+            Wanted::Either(first, others) => {
+                is_cached(&first.row) && (suffices(image, first) || others.iter().all(is_cached))
+            }
         };
         if wanted.iter().all(is_in_memory) {
             return None;
@@ -94,6 +102,12 @@ impl Cache {
     fn load(&mut self, image: &Image, wanted: Wanted) {
         let mut wanted = match wanted {
             Wanted::Row(row) => return self.announced.extend([row]),
+            Wanted::Either(first, others) => {
+                if !suffices(image, &first) {
+                    self.announced.extend(others);
+                }
+                return self.announced.extend([first.row]);
+            }
             Wanted::Range(range) => range,
         };
         let family = wanted.family;

@@ -603,7 +603,8 @@ impl Storage for MemoryStorage {
     }
 
     fn prefetch(&self, wanted: Vec<Wanted>, _: Priority) -> Option<Ticket> {
-        self.state().cache()?.prefetch(wanted)
+        let state = self.state();
+        state.cache()?.prefetch(&state.visible, wanted)
     }
 
     fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {

@@ -51,7 +51,8 @@ use rocksdb::{
 
 use crate::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level, Op,
-    OpKind, Priority, RowRange, Stats, Storage, StorageError, Ticket, Visitor, Wanted,
+    OpKind, Priority, Row, RowRange, Shortcut, Stats, Storage, StorageError, Ticket, Visitor,
+    Wanted,
 };
 use committer::{Committer, Log, Queued};
 use directory::Directory;
@@ -506,12 +507,18 @@ impl Storage for Rocks {
 
     fn prefetch(&self, mut wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
         let readers = self.readers.as_ref()?;
-        // Ranges are not probed, because that would cost as much as reading them.
+        let is_cached = |(family, key): &Row| {
+            self.overlay.get(*family, key).is_some() || readers.is_cached(*family, key)
+        };
         wanted.retain(|one| match one {
-            Wanted::Row(row) => {
-                self.overlay.get(row.0, &row.1).is_none() && !readers.is_cached(row.0, &row.1)
-            }
+            Wanted::Row(row) => !is_cached(row),
+            // Ranges are not probed, because that would cost as much as reading them.
             Wanted::Range(_) => true,
+            Wanted::Either(Shortcut { row, suffices }, others) => {
+                let value = || self.get(row.0, &row.1).ok().flatten();
+                let is_enough = || value().as_deref().is_some_and(suffices);
+                !(is_cached(row) && (is_enough() || others.iter().all(is_cached)))
+            }
         });
         readers.prefetch(wanted, priority)
     }

@@ -223,7 +223,7 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         }
         if matches!(
             family,
-            Family::Records | Family::Tombstones | Family::Purged
+            Family::Records | Family::Trees | Family::Tombstones | Family::Purged
         ) {
             // Memtables get a Bloom filter too. Otherwise each lookup of an absent key searches
             // every memtable. Other families are rarely read by key, so a filter would only slow

@@ -17,7 +17,7 @@ use rocksdb::{DB, ReadOptions, ReadTier};
 use super::read_times::{HANG, ReadTimes};
 use super::{Counters, column, lookup, seek, stopwatch};
 use crate::prefetch::TicketHandle;
-use crate::{Family, Priority, Row, Ticket, Wanted};
+use crate::{Family, Priority, Row, Shortcut, Ticket, Wanted};
 
 /// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
 const READERS_MAX: usize = 32;
@@ -256,6 +256,13 @@ impl Shared {
             Wanted::Row((family, key)) => {
                 let found = lookup(&self.db, &self.times, family, &key);
                 return found.ok().flatten().map_or(0, |value| value.len());
+            }
+            Wanted::Either(Shortcut { row, suffices }, others) => {
+                let found = lookup(&self.db, &self.times, row.0, &row.1).ok().flatten();
+                if !found.as_deref().is_some_and(suffices) {
+                    more.extend(others);
+                }
+                return found.map_or(0, |value| value.len());
             }
             Wanted::Range(range) => range,
         };
