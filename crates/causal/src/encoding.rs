@@ -5,7 +5,7 @@
 //! a write. Its range also covers the preceding counters that belong to other keys, so that
 //! tombstones coalesce into intervals. A record consists of these parts, in this order:
 //!
-//! - the format (1 byte)
+//! - the format (1 byte), whose highest bit says whether the record is self-contained
 //! - the number of siblings
 //! - for each sibling, its dot with its range and the length of its payload
 //! - the tombstones
@@ -59,6 +59,8 @@ const WITH_EXPIRIES: u8 = 2;
 /// Format of a record with at least [`MANY_VALUES`] values, none of which has an expiry time.
 const MANY: u8 = 3;
 const MANY_VALUES: usize = 16;
+/// The bit of the first byte that is set if the record is self-contained.
+const SELF_CONTAINED: u8 = 0x80;
 
 impl Record {
     /// Encodes the record.
@@ -91,6 +93,9 @@ impl Record {
                 }
             }
         }
+        if self.is_self_contained() {
+            out[0] |= SELF_CONTAINED;
+        }
         put_dots(&mut out, self.tombstones());
         for sibling in self.live() {
             out.put_slice(&sibling.payload);
@@ -113,7 +118,13 @@ impl Record {
                 expiry,
             }
         });
-        Ok(Record::from_sorted(live.collect(), tombstones))
+        let record = Record::from_sorted(live.collect(), tombstones);
+        if bytes[0] & SELF_CONTAINED == 0 {
+            return Ok(record);
+        }
+        let why = "a self-contained record without values or tombstones";
+        let record = Some(record.into_self_contained()).filter(Record::is_self_contained);
+        record.ok_or(DecodeError::NotCanonical(why))
     }
 
     /// Computes the digest of an encoded record without reading its payloads. It leaves out values
@@ -144,7 +155,7 @@ impl Record {
     #[must_use]
     pub fn count_of(bytes: &[u8]) -> usize {
         let mut reader = Reader::new(bytes);
-        let count = match reader.byte() {
+        let count = match reader.format() {
             Ok(PLAIN | WITH_EXPIRIES) => reader.count(19),
             Ok(MANY) => reader.many_heads().map(|heads| heads.len()),
             _ => Ok(0),
@@ -166,7 +177,7 @@ impl Record {
     /// # Errors
     /// As [`Record::decode`], but only the part before the tombstones is checked.
     pub fn expiries_of(bytes: &[u8]) -> Result<Vec<u64>, DecodeError> {
-        if bytes.first() != Some(&WITH_EXPIRIES) {
+        if Reader::new(bytes).format() != Ok(WITH_EXPIRIES) {
             return Ok(Vec::new());
         }
         let heads = Reader::new(bytes).heads()?;
@@ -409,8 +420,13 @@ impl<'a> Reader<'a> {
         range_of(Dot { actor, counter }, before)
     }
 
+    /// Reads the format of a record.
+    fn format(&mut self) -> Result<u8, DecodeError> {
+        Ok(self.byte()? & !SELF_CONTAINED)
+    }
+
     fn heads(&mut self) -> Result<Vec<Head>, DecodeError> {
-        let format = self.byte()?;
+        let format = self.format()?;
         match format {
             PLAIN | WITH_EXPIRIES => {}
             MANY => return self.many_heads(),

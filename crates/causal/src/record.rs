@@ -85,12 +85,17 @@ impl Sibling {
 ///
 /// The design follows dotted version vectors (Preguiça et al., 2010), but with *exact* contexts: a
 /// put removes only the dots that its client had read.
+///
+/// A record may be [self-contained](Record::is_self_contained). The result of a merge is
+/// self-contained only if it has the same dots as an input that is.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Record {
     /// In ascending order of the dots, without duplicates. Invariant: no dot of a live value is in
     /// `tombstones`.
     live: Vec<Sibling>,
     tombstones: DotSet,
+    /// Invariant: only set if the record has both values and tombstones.
+    is_self_contained: bool,
 }
 
 /// What a merge changed in a record.
@@ -103,7 +108,8 @@ pub struct Change {
     /// Whether the record gained tombstones.
     pub gained_tombstones: bool,
     /// Whether a sibling that was live before has another expiry time now, or its data again.
-    /// Between correct replicas, the dot range never changes.
+    /// Between correct replicas, the dot range never changes. Also whether the record has become
+    /// self-contained.
     pub altered: bool,
     /// Only set by [`Record::admit`]: dots of incoming live values that this replica has already
     /// seen, and that are not live here now. These values are delayed copies of removed ones, or
@@ -133,6 +139,7 @@ impl Record {
         let mut record = Record {
             live: Vec::with_capacity(live.len()),
             tombstones,
+            is_self_contained: false,
         };
         record.take(live, &mut Change::default());
         record
@@ -140,7 +147,50 @@ impl Record {
 
     /// Builds a record from siblings in ascending order of their dots. None has a tombstone.
     pub(crate) fn from_sorted(live: Vec<Sibling>, tombstones: DotSet) -> Self {
-        Record { live, tombstones }
+        Record {
+            live,
+            tombstones,
+            is_self_contained: false,
+        }
+    }
+
+    /// Marks the record as [self-contained](Record::is_self_contained), if it has both values and
+    /// tombstones. Call this only for the record of a write whose values no replica has yet.
+    #[must_use]
+    pub fn into_self_contained(mut self) -> Self {
+        self.is_self_contained = !self.live.is_empty() && !self.tombstones.is_empty();
+        self
+    }
+
+    /// Whether the write of these values has carried all these tombstones. Then each replica with
+    /// the same values has the tombstones, too, or has purged them. So garbage collection need not
+    /// spread them, and they stay in the record (rule R14).
+    #[must_use]
+    pub fn is_self_contained(&self) -> bool {
+        self.is_self_contained
+    }
+
+    /// Whether garbage collection must spread and purge the tombstones of this record.
+    #[must_use]
+    pub fn needs_purge(&self) -> bool {
+        !self.tombstones.is_empty() && !self.is_self_contained
+    }
+
+    /// Whether this record has a tombstone for each live value of `other`.
+    #[must_use]
+    pub fn replaces(&self, other: &Record) -> bool {
+        let mut dots = other.live.iter().map(|s| s.range.dot);
+        dots.all(|dot| self.tombstones.contains(dot))
+    }
+
+    /// A copy in which the payload of the value with this dot has at most `len` bytes.
+    #[must_use]
+    pub fn truncated(&self, dot: Dot, len: usize) -> Record {
+        let mut copy = self.clone();
+        for value in copy.live.iter_mut().filter(|s| s.range.dot == dot) {
+            value.payload.truncate(len);
+        }
+        copy
     }
 
     /// The live values, in ascending order of their dots.
@@ -187,10 +237,7 @@ impl Record {
     /// it to the other replicas.
     #[must_use]
     pub fn of_write(context: &Context, put: Option<Sibling>) -> Record {
-        Record {
-            live: put.into_iter().collect(),
-            tombstones: context.removed(),
-        }
+        Record::from_sorted(put.into_iter().collect(), context.removed())
     }
 
     /// Merges another replica's record into this one.
@@ -207,6 +254,7 @@ impl Record {
             self.drop_removed(&mut change);
         }
         self.take(incoming.live.iter().cloned(), &mut change);
+        self.merge_self_contained(incoming, &mut change);
         change
     }
 
@@ -248,8 +296,21 @@ impl Record {
         let accepted = incoming.live.iter();
         let accepted = accepted.filter(|s| already_seen.binary_search(&s.range.dot).is_err());
         self.take(accepted.cloned(), &mut change);
+        self.merge_self_contained(incoming, &mut change);
         change.already_seen = already_seen;
         change
+    }
+
+    /// Decides whether the record is self-contained after `incoming` has made this change.
+    fn merge_self_contained(&mut self, incoming: &Record, change: &mut Change) {
+        let dot = |s: &Sibling| s.range.dot;
+        let has_same_dots = change.added.is_empty() && !change.gained_tombstones;
+        let stays = self.is_self_contained && has_same_dots;
+        let equals_incoming = incoming.is_self_contained
+            && self.tombstones == incoming.tombstones
+            && self.live.iter().map(dot).eq(incoming.live.iter().map(dot));
+        change.altered |= has_same_dots && !stays && equals_incoming;
+        self.is_self_contained = stays || equals_incoming;
     }
 
     /// Restores a value that this replica has lost, which [`Record::admit`] would reject. Call this
@@ -258,6 +319,7 @@ impl Record {
     pub fn restore(&mut self, sibling: &Sibling) -> bool {
         let mut change = Change::default();
         self.take([sibling.clone()], &mut change);
+        self.is_self_contained &= change.added.is_empty();
         !change.added.is_empty()
     }
 
@@ -283,12 +345,9 @@ impl Record {
                 }
             }
         }
-        self.tombstones.subtract(&purged)
-    }
-
-    /// Purges all tombstones.
-    pub fn purge_all(&mut self) {
-        self.tombstones = DotSet::new();
+        let had_any = self.tombstones.subtract(&purged);
+        self.is_self_contained &= !had_any;
+        had_any
     }
 
     /// Drops the live siblings for which there are tombstones.
@@ -367,7 +426,9 @@ impl Record {
 
     /// Removes the live values with these dots, and writes no tombstones.
     pub fn drop_values(&mut self, dots: &DotSet) {
+        let count = self.live.len();
         self.live.retain(|s| !dots.contains(s.range.dot));
+        self.is_self_contained &= self.live.len() == count;
     }
 
     /// Leaves out the values that have expired at time `at_ms`, for an answer to a client.
@@ -395,8 +456,30 @@ impl Record {
             })
             .cloned()
             .collect();
-        let tombstones = other.tombstones.uncovered(&self.tombstones);
-        Record { live, tombstones }
+        Record::from_sorted(live, other.tombstones.uncovered(&self.tombstones))
+    }
+
+    /// The read repair for a replica that has replied with `stale`. This record is the merge of all
+    /// `replies`. The repair has what the replica [lacks](Record::missing_in). A value of a
+    /// self-contained reply comes with all tombstones of that reply, because the replica may lose
+    /// some of them before the repair arrives (rule R14).
+    #[must_use]
+    pub fn repair_of<'a>(
+        &self,
+        stale: &Record,
+        replies: impl Iterator<Item = &'a Record>,
+    ) -> Record {
+        let mut repair = self.missing_in(stale);
+        for reply in replies.filter(|reply| reply.is_self_contained) {
+            if reply
+                .live
+                .iter()
+                .any(|s| repair.find(s.range.dot).is_some())
+            {
+                repair.merge(reply);
+            }
+        }
+        repair
     }
 }
 

@@ -176,6 +176,29 @@ pub fn is_removal(payload: &[u8]) -> bool {
     format_of(payload).is_removal(payload)
 }
 
+/// The only value of a record, if it is a whole value with its data: the value of a register, of a
+/// put of kind `lww`, or a Redis string. The record may also have an expiry time.
+#[must_use]
+pub fn sole_value(record: &Record) -> Option<&Sibling> {
+    let value = match record.live() {
+        [value] => value,
+        [value, expiry] | [expiry, value] if expiry.is_expiry() => value,
+        _ => return None,
+    };
+    let header_bytes = format_of(&value.payload).header_bytes(&value.payload);
+    header_bytes.map(|_| value)
+}
+
+/// The record without the data of its [sole value](sole_value). It still has the dots, tombstones,
+/// timestamps and expiry times. So a write that replaces the value makes the same change to both.
+/// No client and no other replica may get it. `None` if the record has no sole value.
+#[must_use]
+pub fn header_of(record: &Record) -> Option<Record> {
+    let value = sole_value(record)?;
+    let header_bytes = format_of(&value.payload).header_bytes(&value.payload)?;
+    Some(record.truncated(value.range.dot, header_bytes))
+}
+
 /// Whether a change adds a value to a record. An item that only records a removal does not count.
 #[must_use]
 pub fn adds_value(record: &Record, change: &Record) -> bool {

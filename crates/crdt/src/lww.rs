@@ -91,6 +91,10 @@ impl Format for Lww {
         matches!(decode(payload), Ok((_, None)))
     }
 
+    fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
+        Some(payload.len() - decode(payload).ok()?.1?.len())
+    }
+
     fn without_data(&self, payload: &[u8]) -> Option<Bytes> {
         let (timestamp, value) = decode(payload).ok()?;
         value.map(|_| encode(timestamp, None))

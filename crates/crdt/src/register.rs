@@ -82,6 +82,11 @@ impl Rules for Register {
 }
 
 impl Format for Register {
+    fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
+        // Shorter payloads stand for expiry times and for deleted data.
+        Some(NO_DATA.len() + 1).filter(|len| *len <= payload.len())
+    }
+
     fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
         Some(Bytes::from_static(NO_DATA))
     }
@@ -128,8 +133,8 @@ fn put(
         // which it gets its dot. If it also removed values that arrive later, two concurrent puts
         // could remove each other.
         if context.is_none() {
-            overwritten.extend(read.live().iter().cloned());
-            overwritten.extend(own.live().iter().cloned());
+            let replaced = read.live().iter().chain(own.live());
+            overwritten.extend(replaced.map(|value| value.range.dot));
         }
         // Every put removes the values that have expired here, unless the read has found an
         // extension. No client is shown them any more, so no client could resolve them, and a key

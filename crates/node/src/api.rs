@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_causal::Sibling;
+use quorate_causal::{Dot, Sibling};
 use quorate_protocol::{Answer, Header, Merge, Message, Request, Trace};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::DurableUpTo;
@@ -313,14 +312,14 @@ pub struct RequestLogConfig {
     pub overwrites: bool,
 }
 
-/// What a put without a context has replaced. The simulator compares this with the values that
-/// disappear.
+/// What a put to a register has stored and replaced. The simulator compares this with the values
+/// that disappear.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Overwrite {
     /// The new values, as records contain them.
-    pub by: Vec<Bytes>,
-    /// The values that they have replaced. The data of an expired value may be deleted already.
-    pub replaced: Vec<Sibling>,
+    pub by: Vec<Sibling>,
+    /// The values that they have replaced although the client did not name them.
+    pub replaced: Vec<Dot>,
 }
 
 /// What this node's own replica has done for a request that this node coordinates.

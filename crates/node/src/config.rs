@@ -150,9 +150,12 @@ pub struct Limits {
     pub clock_page_bytes: usize,
     /// The maximum size of the [`DotCache`](quorate_causal::DotCache), in bytes.
     pub dot_cache_bytes: usize,
-    /// Tombstones of up to this size, in bytes, are purged lazily: they stay in a record with live
-    /// values until its next write. Larger ones are purged lazily only beside large values.
-    pub lazy_purge_bytes: usize,
+    /// An overwrite carries all tombstones of its key if they have at most this many bytes, or a
+    /// sixteenth of the value. They then need no garbage collection.
+    pub carried_tombstone_bytes_max: usize,
+    /// The Merkle leaf of a value of at least this many bytes has the header of its record. The
+    /// record of a smaller value is hardly larger than its header.
+    pub header_value_bytes_min: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
@@ -218,7 +221,8 @@ impl Default for Limits {
             slice_pause: Duration::ZERO,
             clock_page_bytes: quorate_causal::PAGE_BYTES_MAX,
             dot_cache_bytes: 64 * 1024 * 1024,
-            lazy_purge_bytes: 128,
+            carried_tombstone_bytes_max: 128,
+            header_value_bytes_min: 256,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_OFF_MAX,
             hint_bytes_max: 256 * 1024 * 1024,

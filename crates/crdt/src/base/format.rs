@@ -11,6 +11,12 @@ pub(crate) trait Format {
         false
     }
 
+    /// The length of the first part of a payload, which is all that an overwrite needs of it. This
+    /// part is a valid payload itself. `None` unless the payload is a whole value with its data.
+    fn header_bytes(&self, _payload: &[u8]) -> Option<usize> {
+        None
+    }
+
     /// The payload of an expired value without its data, if a replica may delete that by itself.
     fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
         None

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
+use quorate_causal::{DecodeError, Dot, DotRange, DotView, Record};
 use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
@@ -160,7 +160,7 @@ pub struct Change {
     /// The record that all replicas merge.
     pub record: Record,
     /// The values that the write replaces although its client did not name them.
-    pub overwritten: Vec<Sibling>,
+    pub overwritten: Vec<Dot>,
     /// The replies to the Redis commands of the write, if it has any.
     pub replies: Vec<Reply>,
     /// What these commands have [spent](quorate_redis::Budget::steps_spent).

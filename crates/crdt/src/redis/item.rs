@@ -179,6 +179,13 @@ pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER, ..])
 }
 
+/// The length of the payload of a string without its text. `None` for all other items.
+pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
+    let mut reader = Reader::new(payload.strip_prefix(&[FORMAT, STRING])?);
+    let (_low_water_mark, _lifetime) = (reader.varint().ok()?, reader.varint().ok()?);
+    Some(payload.len() - reader.remaining())
+}
+
 impl<'a> Item<'a> {
     pub(super) fn payload(&self) -> Bytes {
         let mut out = BytesMut::new();

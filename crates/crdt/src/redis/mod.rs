@@ -182,6 +182,10 @@ impl Format for Redis {
         item::is_removal(payload)
     }
 
+    fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
+        item::string_header_bytes(payload)
+    }
+
     fn without_confirmed_data(&self, record: &Record, dots: &DotSet, min: usize) -> Option<Record> {
         no_data::without_data(record, dots, min)
     }

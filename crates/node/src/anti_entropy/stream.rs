@@ -175,12 +175,8 @@ impl AntiEntropy {
             Ok(page) => page,
             Err(error) => return refused(unreadable(&error)),
         };
-        let records = match page.stripped(storage, vnode) {
-            Ok(records) => records,
-            Err(refusal) => return refused(refusal),
-        };
         reply(Some(StreamPage {
-            records,
+            records: page.records,
             next: page.next.map(Bytes::from),
             keys,
         }))

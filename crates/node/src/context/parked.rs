@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::{Header, Refusal, ReplicaRequest, RequestId};
-use quorate_storage::{Priority, Row, Ticket, Wanted};
+use quorate_storage::{Priority, Row, Shortcut, Ticket, Wanted};
 
 use crate::context::{NodeContext, Waiter};
 use crate::replica::rows::prefetch;
@@ -131,10 +131,12 @@ impl Parked {
 
 impl NodeContext {
     /// What a read or write of this many keys has to wait for. `None` if it may go on now. `rows`
-    /// names what it looks up. That is called only if the request may have to wait.
+    /// names what it looks up. `shortcut` may name a row that makes them needless. Both are called
+    /// only if the request may have to wait.
     pub(crate) fn wait_for_rows(
         &self,
         keys: usize,
+        shortcut: impl FnOnce() -> Option<Shortcut>,
         rows: impl FnOnce() -> Vec<Row>,
     ) -> Option<Wait> {
         let storage = self.replica.storage();
@@ -143,8 +145,11 @@ impl NodeContext {
             return None;
         }
         let rows = rows();
-        let prefetch =
-            || storage.prefetch(prefetch::wanted(rows.iter().cloned()), Priority::Request);
+        let wanted = || match shortcut() {
+            Some(shortcut) => vec![Wanted::Either(shortcut, rows.clone())],
+            None => prefetch::wanted(rows.iter().cloned()),
+        };
+        let prefetch = || storage.prefetch(wanted(), Priority::Request);
         let ticket = is_prefetched.then(prefetch).flatten();
         let is_behind = || rows.iter().any(|row| self.parked.by_row.contains_key(row));
         (ticket.is_some() || is_behind()).then_some(Wait { ticket, rows })

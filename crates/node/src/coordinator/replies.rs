@@ -77,10 +77,10 @@ impl Coordinator {
             if is_put && written.record.live().len() > 1 {
                 cx.emit(Event::Siblings);
             }
-            if self.request_log.overwrites && !written.overwritten.is_empty() {
+            if self.request_log.overwrites && is_put {
                 let change = Record::decode(&written.delta).expect("it was just encoded");
                 cx.output(Output::Overwrite(Overwrite {
-                    by: change.live().iter().map(|s| s.payload.clone()).collect(),
+                    by: change.live().to_vec(),
                     replaced: written.overwritten.clone(),
                 }));
             }

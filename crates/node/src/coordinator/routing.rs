@@ -147,7 +147,7 @@ impl Coordinator {
             cx.check_schema_for(target.id)?;
         }
         if matches!(passed, Stage::Validation | Stage::Forwarding)
-            && let Some(wait) = wait_for_disk(cx, &target, &request)
+            && let Some(wait) = wait_for_disk(cx, &target, &request, &operations)
         {
             return self.park_write(cx, accepted, header, request, wait);
         }

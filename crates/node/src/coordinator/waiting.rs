@@ -5,14 +5,17 @@
 
 use std::time::Duration;
 
+use quorate_crdt::Operation;
 use quorate_protocol::{Answer, Header, OwnershipId, QuorumTimeout, Refusal, Request, RequestId};
 
 use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::parked::{Wait, Work};
+use crate::coordinator::write::plan::tries_header;
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::rows::prefetch::hint_rows;
+use crate::replica::rows::{KeyRef, leaves};
 use crate::time::Time;
 
 /// The stages in the order in which a request passes them. Most requests wait in none. A request
@@ -53,12 +56,24 @@ impl Waiting {
 }
 
 /// What a write has to wait for before this node reads its keys. `None` for other requests, and if
-/// it may go on now. `target` is that of its first key.
-pub(crate) fn wait_for_disk(cx: &NodeContext, target: &Target, request: &Request) -> Option<Wait> {
+/// it may go on now. `target` is that of its first key, and `operations` are those of each key.
+pub(crate) fn wait_for_disk(
+    cx: &NodeContext,
+    target: &Target,
+    request: &Request,
+    operations: &[Vec<Operation>],
+) -> Option<Wait> {
     let Request::Write(write) = request else {
         return None;
     };
-    cx.wait_for_rows(write.keys.len(), || {
+    let shortcut = || match (&write.keys[..], operations) {
+        ([key], [operations]) if cx.is_replica(target.vnode) => {
+            let at = KeyRef::new(target.vnode, target.id, key.key.as_bytes());
+            tries_header(cx, key, operations).then(|| leaves::shortcut(at))
+        }
+        _ => None,
+    };
+    cx.wait_for_rows(write.keys.len(), shortcut, || {
         let keys = write.keys.iter();
         let keys = keys.map(|key| (cx.buckets.resolve(&key.bucket).0, key.key.as_bytes()));
         if cx.is_replica(target.vnode) {

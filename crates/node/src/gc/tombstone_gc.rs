@@ -1,8 +1,10 @@
 //! Two-phase garbage collection of tombstones and of expired values (rules R15 and R16).
 //! Confirmations of all replicas take the place of Cassandra's `gc_grace_seconds`.
 //!
-//! The first primary of a partition visits all tombstones of the partition again and again, in
-//! *passes*. In one pass, it has the tombstones confirmed: every replica confirms that it has them
+//! A self-contained record keeps its tombstones, and has no row in the tombstone index (rule R14).
+//!
+//! The first primary of a partition visits all other tombstones of the partition again and again,
+//! in *passes*. In one pass, it has the tombstones confirmed: every replica confirms that it has them
 //! on disk and does not have the removed values. In the next pass, all replicas purge what was
 //! confirmed. A mark in the tombstone index says what was confirmed, so no key waits in memory.
 //!
@@ -37,7 +39,6 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::tombstones::IndexPage;
-use crate::replica::rows::lazy_purge::IndexScan;
 use crate::replica::rows::prefetch::{self, Prefetch};
 use crate::replica::units::rate_limit_bytes;
 use crate::time::Time;
@@ -54,18 +55,12 @@ const EXPIRED_SYNC_PERIOD: Duration = Duration::from_millis(20);
 /// How many times longer the other primaries wait than the first one. The first one purges a
 /// tombstone in its second pass, so the others do not have to ask about it.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
-/// Busy keys cannot be purged, but one pass in this many has their tombstones confirmed. That
-/// spreads the tombstones to replicas that have missed them (rule R14).
-const BUSY_KEYS_EVERY: u32 = 12;
 /// How long a vnode waits after a replica has refused a round.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The garbage collection of one vnode.
 #[derive(Debug)]
 struct Pass {
-    /// Counts the successful passes. It begins at random, so that the vnodes take turns with their
-    /// busy keys, also after restarts.
-    number: u32,
     /// When this pass was due, or will be. Failures postpone it.
     due: Time,
     /// When the first pass was due that has not succeeded yet.
@@ -151,7 +146,6 @@ impl Worker for TombstoneGc {
             self.passes.entry(vnode).or_insert_with(|| {
                 let due = now.after(TombstoneGc::first_wait(cx, vnode));
                 Pass {
-                    number: cx.rng.random_range(0..BUSY_KEYS_EVERY),
                     due,
                     first_due: due,
                     from: None,
@@ -194,7 +188,7 @@ impl TombstoneGc {
         cx.config.limits.tombstone_gc_interval * if is_first { 1 } else { OTHER_PRIMARIES_FACTOR }
     }
 
-    /// The time before the first pass of a vnode. Overwrites give all vnodes tombstones at once, so
+    /// The time before the first pass of a vnode. Deletes give all vnodes tombstones at once, so
     /// their passes are spread over one more interval. Otherwise they would come as one burst.
     fn first_wait(cx: &NodeContext, vnode: VnodeId) -> Duration {
         let step = cx.config.limits.tombstone_gc_interval / u32::from(cx.layouts.partitions());
@@ -216,15 +210,8 @@ impl TombstoneGc {
             self.prefetch = Prefetch::default();
             return;
         }
-        let mut scan = IndexScan {
-            expired_first: false,
-            skips_busy: !pass.number.is_multiple_of(BUSY_KEYS_EVERY),
-        };
         let from = pass.from.clone();
-        let wanted = || {
-            let from = from.as_deref();
-            vec![prefetch::marked_tombstones(vnode, from, KEYS_AT_ONCE, scan)]
-        };
+        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
         if !self.prefetch.may_run(cx.replica.storage(), vnode, wanted) {
             return;
         }
@@ -236,8 +223,11 @@ impl TombstoneGc {
             pass.epoch = cx.rng.random();
         }
         let epoch = pass.epoch;
-        scan.expired_first = cx.rng.random();
-        let page = match cx.replica.next_to_collect(vnode, from, KEYS_AT_ONCE, scan) {
+        let expired_first = cx.rng.random();
+        let page = match cx
+            .replica
+            .next_to_collect(vnode, from, KEYS_AT_ONCE, expired_first)
+        {
             Ok(Some(page)) => page,
             Ok(None) => {
                 self.passes.remove(&vnode);
@@ -248,9 +238,7 @@ impl TombstoneGc {
                 return;
             }
         };
-        let IndexPage {
-            keys, next, bytes, ..
-        } = page;
+        let IndexPage { keys, next, bytes } = page;
         (pass.is_ending, pass.from) = (next.is_none(), next);
         let is_first = primaries.first() == Some(&cx.config.me);
         let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
@@ -413,7 +401,6 @@ impl TombstoneGc {
             if 2 * std::mem::take(&mut pass.keys_confirmed) >= std::mem::take(&mut pass.keys_asked)
             {
                 pass.first_due = pass.due;
-                pass.number += 1;
             }
         }
         self.due = self.due.min(pass.due);

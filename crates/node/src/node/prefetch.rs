@@ -79,24 +79,32 @@ impl Node {
     fn what_to_wait_for(&self, request: &ReplicaRequest) -> Option<Wait> {
         let replica = &self.cx.replica;
         match request {
-            ReplicaRequest::Read(read) => self.cx.wait_for_rows(1, || {
-                let keys = [(read.bucket, &read.key[..])];
-                if read.hinted {
-                    hint_rows(&replica.hint_targets(), read.vnode, keys)
-                } else {
-                    replica.rows_of(read.vnode, keys)
-                }
-            }),
-            ReplicaRequest::Merge(merge) => self.cx.wait_for_rows(merge.changes.len(), || {
-                let keys = merge
-                    .changes
-                    .iter()
-                    .map(|change| (change.bucket, &change.key[..]));
-                match merge.hint_for {
-                    Some(target) => hint_rows(&[target], merge.vnode, keys),
-                    None => replica.rows_of(merge.vnode, keys),
-                }
-            }),
+            ReplicaRequest::Read(read) => self.cx.wait_for_rows(
+                1,
+                || None,
+                || {
+                    let keys = [(read.bucket, &read.key[..])];
+                    if read.hinted {
+                        hint_rows(&replica.hint_targets(), read.vnode, keys)
+                    } else {
+                        replica.rows_of(read.vnode, keys)
+                    }
+                },
+            ),
+            ReplicaRequest::Merge(merge) => self.cx.wait_for_rows(
+                merge.changes.len(),
+                || replica.shortcut_to_merge(merge),
+                || {
+                    let keys = merge
+                        .changes
+                        .iter()
+                        .map(|change| (change.bucket, &change.key[..]));
+                    match merge.hint_for {
+                        Some(target) => hint_rows(&[target], merge.vnode, keys),
+                        None => replica.rows_of(merge.vnode, keys),
+                    }
+                },
+            ),
             ReplicaRequest::Maintenance(asked) => {
                 self.cx.wait_in_background(|| self.wanted_by_request(asked))
             }

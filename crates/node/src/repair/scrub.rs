@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_merkle::Range;
-use quorate_protocol::{Refusal, VnodeId};
+use quorate_protocol::{KeyRecord, Refusal, VnodeId};
 use quorate_storage::Wanted;
 use rand::Rng as _;
 
@@ -26,7 +26,7 @@ use crate::context::scheduler::Worker;
 use crate::replica::KeyAt;
 use crate::replica::merkle::sizes::PartitionSize;
 use crate::replica::merkle::sums::LeafChange;
-use crate::replica::rows::disk_order::{RawKeyRecord, read_page};
+use crate::replica::rows::disk_order::read_page;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::Shape;
 use crate::replica::rows::{KeyRef, prefetch};
@@ -221,17 +221,16 @@ impl Pass {
             return Sliced::Blocked;
         };
         let mut leaves = Vec::with_capacity(page.records.len());
-        for RawKeyRecord {
+        for KeyRecord {
             bucket,
             key,
             record,
         } in page.records
         {
-            let Ok(raw) = record.decode() else {
+            let Ok(record) = &Record::decode(&record) else {
                 cx.replica.mark_corrupt(vnode, bucket, &key);
                 continue;
             };
-            let record = raw.unstripped();
             let digest = Shape::of(record).digest();
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));

@@ -41,8 +41,7 @@ use crate::replica::notifications::Notifications;
 use crate::replica::read::empty_ranges::EmptyRanges;
 use crate::replica::recovery::rollback::RollbackDetector;
 use crate::replica::rows::hints::Held;
-use crate::replica::rows::lazy_purge::IndexRow;
-use crate::replica::rows::{KeyRef, corrupt_marks, meta, records};
+use crate::replica::rows::{KeyRef, corrupt_marks, meta, records, tombstone_index};
 use crate::replica::vnode::{LoadedDots, Vnode};
 use crate::replica::write::reserve::Reserve;
 use crate::small_map::SmallMap;
@@ -87,7 +86,8 @@ pub(crate) struct Replica<W> {
     /// Which commits are on disk, and which requests wait for them.
     commits: CommitTracker<W>,
     clock_page_bytes: usize,
-    lazy_purge_bytes: usize,
+    carried_tombstone_bytes_max: usize,
+    header_value_bytes_min: usize,
     dot_cache: DotCache,
     reserve: Reserve,
     /// The time of day at the current input.
@@ -135,7 +135,8 @@ impl<W> Replica<W> {
             rng,
             commits: CommitTracker::new(limits.disk_backlog_bytes_max),
             clock_page_bytes: limits.clock_page_bytes,
-            lazy_purge_bytes: limits.lazy_purge_bytes,
+            carried_tombstone_bytes_max: limits.carried_tombstone_bytes_max,
+            header_value_bytes_min: limits.header_value_bytes_min,
             dot_cache: DotCache::new(limits.dot_cache_bytes),
             reserve: Reserve::default(),
             wall_clock: WallClock::default(),
@@ -223,7 +224,7 @@ impl<W> Replica<W> {
         key: &[u8],
     ) -> Option<Record> {
         let stored = records::get(self.storage(), KeyRef::new(vnode, bucket, key));
-        stored.ok()?.map(|(record, _)| record)
+        stored.ok().filter(|record| !record.is_empty())
     }
 
     /// Removes everything about a vnode from memory, because this node no longer holds it.
@@ -286,8 +287,8 @@ impl<W> Replica<W> {
         if let Err(Refusal::Corrupt(_)) = stored {
             self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
         }
-        let (record, index_row) = stored?.unwrap_or_default();
-        if index_row == IndexRow::Damaged {
+        let record = stored?;
+        if record.needs_purge() && tombstone_index::is_lost(self.storage(), at)? {
             // Garbage collection finds the tombstones only by this row.
             self.rewrite_tombstone_row(at);
         }

@@ -267,6 +267,8 @@ pub(crate) struct World {
     pub(crate) history: Vec<Operation>,
     /// The write that each dot names, to check that no dot names two writes.
     dots: BTreeMap<Dot, (Bytes, Bytes, Option<u64>)>,
+    /// The payload of each put to a register, also if it was never sent.
+    payloads: BTreeMap<Dot, Bytes>,
     /// The puts that have replaced values without a context.
     overwriting: BTreeSet<u64>,
     /// The expiry times with which each value was shown.
@@ -436,6 +438,7 @@ impl World {
             healing: false,
             history: Vec::new(),
             dots: BTreeMap::new(),
+            payloads: BTreeMap::new(),
             overwriting: BTreeSet::new(),
             expiries: BTreeMap::new(),
             clocks_jumped: BTreeSet::new(),

@@ -89,7 +89,9 @@ impl World {
                 // On half of the nodes, the active keys do not fit into the cache.
                 dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],
                 // The tombstones of one actor take about 20 bytes.
-                lazy_purge_bytes: [24, 128][variant / 4 % 2],
+                carried_tombstone_bytes_max: [48, 128][variant / 4 % 2],
+                // The values are short. Some nodes write no headers.
+                header_value_bytes_min: [1, 1, 256][variant % 3],
                 slice_pause: Duration::from_micros(500),
                 ttl_skew_max: Duration::from_micros(self.ttl_skew_us),
                 hint_bytes_max: self.hint_bytes_max,

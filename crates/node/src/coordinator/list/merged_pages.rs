@@ -145,7 +145,7 @@ fn merge(
         return Ok(merged);
     }
     for (record, missing) in records.iter().zip(missing) {
-        let lacks = merged.missing_in(record);
+        let lacks = merged.repair_of(record, records.iter());
         if !lacks.is_empty() {
             missing.push(KeyChange {
                 bucket,

@@ -134,6 +134,7 @@ impl PlannedKey {
         operations: Vec<Operation>,
     ) -> Result<Self, Refusal> {
         let (rules, kind) = (target.policy.rules(), target.policy.values);
+        let tries_header = tries_header(cx, &asked, &operations);
         let KeyWrite {
             action,
             context,
@@ -223,12 +224,29 @@ impl PlannedKey {
                 condition,
                 max_siblings: target.policy.max_siblings,
                 has_several_regions,
+                tries_header,
             },
             target,
             first_read,
             are_equal: false,
         })
     }
+}
+
+/// Whether a write probably needs only the header of its record: it stores a large value, whatever
+/// the key has now. `operations` are its decoded operations.
+pub(crate) fn tries_header(cx: &NodeContext, asked: &KeyWrite, operations: &[Operation]) -> bool {
+    let is_blind_command = |one: &Operation| one.kind_of_command().is_some() && one.is_blind();
+    let bytes = match &asked.action {
+        Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
+        Action::Change(change) if operations.iter().all(is_blind_command) => {
+            change.operations.iter().map(|one| one.len()).sum()
+        }
+        _ => 0,
+    };
+    // A put with an empty context keeps all values.
+    let keeps_values = (asked.context.as_ref()).is_some_and(|context| context.is_empty());
+    bytes >= cx.config.limits.header_value_bytes_min && asked.condition.is_none() && !keeps_values
 }
 
 /// A write that was planned and not sent yet.

@@ -12,6 +12,7 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use quorate_causal::Digest;
+use quorate_causal::Record;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Batch, Storage, StorageError, Wanted};
@@ -270,12 +271,14 @@ impl<W> Replica<W> {
     ) {
         // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if the
         // record may have belonged to another replica set.
-        let record = deleted.record.decode().ok().filter(|_| sets.len() == 1);
+        let record = Record::decode(&deleted.record)
+            .ok()
+            .filter(|_| sets.len() == 1);
         for id in sets.iter().map(|&set| VnodeId { partition, set }) {
             let leaf = Leaf::of(KeyRef::new(id, deleted.bucket, &deleted.key));
             let digest = match &record {
                 _ if !self.may_have_leaves(id) => Ok(None),
-                Some(record) => Ok(Shape::of(record.unstripped()).digest()),
+                Some(record) => Ok(Shape::of(record).digest()),
                 None => self.leaf_of(id, deleted.bucket, &deleted.key),
             };
             if let Some(digest) = digest.transpose() {

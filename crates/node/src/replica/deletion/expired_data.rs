@@ -181,8 +181,8 @@ impl<W> Replica<W> {
             if units >= UNITS_AT_ONCE {
                 break;
             }
-            let raw = expiry_index::record_of(self.storage(), row).unwrap_or_default();
-            let (record, expiry) = (raw.unstripped(), expiry_index::time_of(row));
+            let record = &expiry_index::record_of(self.storage(), row).unwrap_or_default();
+            let expiry = expiry_index::time_of(row);
             let ended = record.ends().filter(|(_, end_ms)| *end_ms == expiry);
             bytes += ended.map(|(s, _)| s.payload.len() as u64).sum::<u64>();
             units += cost_of(record);

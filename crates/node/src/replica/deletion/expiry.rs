@@ -22,7 +22,6 @@ use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::rows::expiry_index::{self, position_at};
-use crate::replica::rows::lazy_purge::IndexRow;
 use crate::replica::rows::records::Shape;
 use crate::replica::rows::{skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, cost_of};
@@ -181,8 +180,8 @@ impl<W> Replica<W> {
             };
             let record_row = at.row();
             if !seen.contains(&record_row) {
-                let raw = match expiry_index::record_of(self.storage(), row) {
-                    Ok(raw) => raw,
+                let record = match expiry_index::record_of(self.storage(), row) {
+                    Ok(record) => record,
                     // The next sweep tries this row again.
                     Err(Refusal::ReadFailed(_)) => {
                         (next, more) = (row.to_vec(), false);
@@ -191,19 +190,12 @@ impl<W> Replica<W> {
                     // Keep the row, because it is not known what became of a corrupt record.
                     Err(_) => continue,
                 };
-                units = units.saturating_sub(SEEK_UNITS + cost_of(raw.unstripped()));
-                let Ok((record, index_row)) = raw.strip(self.storage(), at) else {
-                    (next, more) = (row.to_vec(), false);
-                    break;
-                };
-                let has_expired = !expired(&record, expired_up_to_ms).is_empty();
-                let smaller = without_data(&record, expired_up_to_ms);
-                // With a new index row, lazily purged tombstones would count again.
-                if smaller.is_some() || (has_expired && index_row == IndexRow::Absent) {
-                    let (before, after) = (Shape::of(&record), smaller.unwrap_or(record));
-                    self.put_record(at.vnode, at.bucket, at.key, &before, &after, &mut batch);
+                units = units.saturating_sub(SEEK_UNITS + cost_of(&record));
+                if let Some(smaller) = without_data(&record, expired_up_to_ms) {
+                    let before = Shape::of(&record);
+                    self.put_record(at.vnode, at.bucket, at.key, &before, &smaller, &mut batch);
                 }
-                if has_expired {
+                if !expired(&record, expired_up_to_ms).is_empty() {
                     self.vnodes_with_tombstones.insert(at.vnode);
                     tombstone_index::put_unmarked(at, &mut batch);
                 }

@@ -21,6 +21,9 @@
 //! removed, whatever its key is. The replica then *adopts* the dot: it counts it as seen. From then
 //! on, it rejects a late copy of the value by its clock.
 //!
+//! The tombstones of a self-contained record are not purged. The replica closes the holes of its
+//! clock among them by the same exchanges ([`Replica::note_holes`]).
+//!
 //! A replica that was away for long may have residual tombstones for most of its keys. So they stay
 //! on disk. Memory has only the union of their counters.
 
@@ -43,7 +46,8 @@ const TRIM_AT_ONCE: usize = 128;
 pub(crate) struct ResidualTombstones {
     /// The number of keys that have some.
     keys: u64,
-    /// The counters of all residual tombstones. Trimmed counters stay until `keys` is 0.
+    /// The counters of all residual tombstones, and other holes to close. They stay until `keys` is
+    /// 0 and the comparison is done.
     counters: PagedDots,
     /// The exchanges with all other replicas to forget these tombstones. `None` once they are done.
     comparison: Option<Comparison>,
@@ -67,7 +71,11 @@ impl ResidualTombstones {
 
     fn remove_key(&mut self) {
         self.keys -= 1;
-        if self.keys == 0 {
+        self.forget_if_done();
+    }
+
+    fn forget_if_done(&mut self) {
+        if self.keys == 0 && self.comparison.is_none() {
             self.counters = PagedDots::default();
         }
     }
@@ -156,6 +164,16 @@ impl<W> Replica<W> {
         Ok(())
     }
 
+    /// Notes the unseen counters among the tombstones of a self-contained record, so that the vnode
+    /// adopts them after its next exchanges. The vnode must be loaded.
+    pub(in crate::replica) fn note_holes(&mut self, vnode: VnodeId, tombstones: &DotSet) {
+        let dots = self.dots(vnode).expect("the vnode was just loaded");
+        let holes = dots.seen().uncovered(tombstones);
+        if !holes.is_empty() {
+            self.vnode_state(vnode).residual.add(&holes, false);
+        }
+    }
+
     /// Whether this vnode has residual tombstones, and has not exchanged with this other replica
     /// since it got them.
     pub(crate) fn is_to_compare_residual(&self, vnode: VnodeId, other: NodeId) -> bool {
@@ -190,6 +208,7 @@ impl<W> Replica<W> {
             residual.comparison = Some(comparison);
             return Ok(());
         }
+        residual.forget_if_done();
         match others {
             [_] => self.adopt(id, &comparison.seen_once),
             _ => self.adopt(id, &comparison.seen_twice),

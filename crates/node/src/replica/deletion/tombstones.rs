@@ -15,34 +15,25 @@ use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
 use crate::replica::Replica;
 use crate::replica::deletion::expiry;
-use crate::replica::rows::lazy_purge::{self, IndexScan, Marker};
 use crate::replica::rows::records::Shape;
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::session::live_dots;
-use crate::replica::units::{cost_of, rate_limit_bytes, value_bytes};
+use crate::replica::units::{cost_of, rate_limit_bytes};
 use crate::replica::write::merge::Source;
 
 /// A request to confirm or purge skips its remaining keys after this many units of work. A later
 /// pass finds them again. The sender bounds the request too, but only by its own records.
 const REQUEST_UNITS_MAX: usize = 2048;
 
-/// The bytes of a mark before its dots. See [`Replica::mark_tombstones`].
-const MARK_HEADER_BYTES: usize = 8 + 1;
-
 /// A mark with the tombstones of three actors has about this size. With larger marks, a scan of the
 /// index returns fewer keys.
 const USUAL_MARK_BYTES: usize = 80;
-
-/// For a lazy purge, tombstones are also small if the values are this many times larger.
-const VALUE_RATIO_MIN: usize = 16;
 
 /// Consecutive keys of the tombstone index.
 #[derive(Debug)]
 pub(crate) struct IndexPage {
     /// The tombstones of each key, and its mark of garbage collection, which may be empty.
     pub(crate) keys: Vec<(KeyTombstones, Bytes)>,
-    /// Whether the scan has skipped busy keys.
-    pub(crate) has_skipped: bool,
     /// The row at which to continue. `None` at the end of the vnode.
     pub(crate) next: Option<Vec<u8>>,
     /// What was read, see [`rate_limit_bytes`].
@@ -180,18 +171,15 @@ impl<W> Replica<W> {
     ) -> Result<bool, Refusal> {
         let (bucket, key, removed) = (entry.bucket, &entry.key[..], removed(entry)?);
         let at = KeyRef::new(vnode, bucket, key);
-        let (before, is_lazy) = (Shape::of(record), self.is_purged_lazily(record));
+        let before = Shape::of(record);
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
-        let marker = Marker::of(record);
         let had_any = if entry.expired {
             let expired = expiry::expired(record, expired_up_to_ms).intersection(&removed);
             record.drop_values(&expired);
             self.sweep.dropped += u64::from(!expired.is_empty());
             !expired.is_empty()
         } else {
-            // A lazy purge removes all tombstones of a key, so it waits until all are confirmed.
-            let must_wait = is_lazy && !removed.covers(record.tombstones());
-            let had_any = !must_wait && record.purge(&removed);
+            let had_any = record.purge(&removed);
             // Keep the intervals with unseen dots as residual tombstones. Otherwise their values
             // could come back.
             let rest = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(&removed);
@@ -199,42 +187,15 @@ impl<W> Replica<W> {
             kept.map_err(|e| unreadable(&e))?;
             had_any
         };
-        // A record from which values were dropped had expired values, so it is not lazy.
-        if had_any && is_lazy {
-            let expiries = lazy_purge::purge(at, marker, record, batch);
-            self.sweep.noticed(&expiries);
-        } else if had_any {
+        if had_any {
             self.put_record(vnode, bucket, key, &before, record, batch);
-        } else if is_lazy && self.has_other_confirmation(at, entry) {
-            // Keep the mark. Otherwise a second collector with fewer tombstones could clear it in
-            // every pass, and starve the purge.
-            return Ok(false);
         }
-        if !record.tombstones().is_empty() || !expiry::expired(record, expired_up_to_ms).is_empty()
-        {
+        if record.needs_purge() || !expiry::expired(record, expired_up_to_ms).is_empty() {
             // Remove the mark of garbage collection, so that the rest is confirmed next. The rest
             // may be expired values, which the sweep has already passed on.
             tombstone_index::put_unmarked(at, batch);
         }
         Ok(had_any)
-    }
-
-    /// Whether the tombstones of this record are too small to justify a rewrite. A record with
-    /// expired values needs its index row, and is rewritten anyway.
-    pub(in crate::replica) fn is_purged_lazily(&self, record: &Record) -> bool {
-        let bytes_max = self
-            .lazy_purge_bytes
-            .max(value_bytes(record) / VALUE_RATIO_MIN);
-        !record.live().is_empty()
-            && record.tombstones().encode().len() <= bytes_max
-            && expiry::expired(record, self.wall_clock.expired_up_to_ms).is_empty()
-    }
-
-    /// Whether the mark of this key says that other dots are confirmed than those of `entry`.
-    fn has_other_confirmation(&self, at: KeyRef<'_>, entry: &KeyTombstones) -> bool {
-        let mark = tombstone_index::mark_of(self.storage(), at).ok().flatten();
-        let dots = mark.as_ref().and_then(|mark| mark.get(MARK_HEADER_BYTES..));
-        dots.is_some_and(|dots| !dots.is_empty() && dots != entry.dots)
     }
 
     /// Finds the vnodes that have tombstones to garbage-collect, with one seek for each. `own` are
@@ -278,8 +239,7 @@ impl<W> Replica<W> {
         from: Option<Vec<u8>>,
         count: usize,
     ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
-        let IndexPage { keys, next, .. } =
-            self.marked_tombstones_of(vnode, from, count, IndexScan::default())?;
+        let IndexPage { keys, next, .. } = self.marked_tombstones_of(vnode, from, count, false)?;
         let tombstones = keys.into_iter().map(|(entry, _)| entry);
         Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
     }
@@ -296,11 +256,11 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         count: usize,
-        scan: IndexScan,
+        expired_first: bool,
     ) -> Result<Option<IndexPage>, Refusal> {
         let is_first = from.is_none();
-        let page = self.marked_tombstones_of(vnode, from, count, scan)?;
-        if is_first && page.keys.is_empty() && !page.has_skipped && page.next.is_none() {
+        let page = self.marked_tombstones_of(vnode, from, count, expired_first)?;
+        if is_first && page.keys.is_empty() && page.next.is_none() {
             self.vnodes_with_tombstones.remove(&vnode);
             return Ok(None);
         }
@@ -308,13 +268,14 @@ impl<W> Replica<W> {
     }
 
     /// Like [`Replica::tombstones_of`], with the marks of garbage collection. For a key without
-    /// tombstones, returns its expired values.
+    /// tombstones to purge, returns its expired values. With `expired_first`, it does so for every
+    /// key that has any. Alternate this, because a key in constant use always has both.
     fn marked_tombstones_of(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         count: usize,
-        scan: IndexScan,
+        expired_first: bool,
     ) -> Result<IndexPage, Refusal> {
         let (mut rows, mut mark_bytes, mut next) = (Vec::new(), 0, None);
         let visitor = |row: &[u8], mark: &[u8]| {
@@ -338,16 +299,11 @@ impl<W> Replica<W> {
         }
         scanned.map_err(|e| unreadable(&e))?;
         let mut tombstones = Vec::with_capacity(rows.len());
-        let (mut units, mut bytes, mut cleared) = (2 * count, 0, Batch::new());
+        let (mut units, mut bytes) = (2 * count, 0);
         for (row, mark) in &rows {
             if units == 0 {
                 next = Some(row.to_vec());
                 break;
-            }
-            if scan.skips(mark) {
-                tombstone_index::clear_mark(row.clone(), &mut cleared);
-                bytes += row.len() as u64;
-                continue;
             }
             let Some(at) = tombstone_index::key_of(row) else {
                 continue;
@@ -360,11 +316,11 @@ impl<W> Replica<W> {
             units = units.saturating_sub(cost_of(&record));
             bytes += rate_limit_bytes(row, &record);
             let mut dots = DotSet::new();
-            if scan.expired_first || record.tombstones().is_empty() {
+            if expired_first || !record.needs_purge() {
                 dots = expiry::expired(&record, self.wall_clock.expired_up_to_ms);
             }
             let expired = !dots.is_empty();
-            if !expired {
+            if !expired && record.needs_purge() {
                 dots = record.tombstones().clone();
             }
             if dots.is_empty() {
@@ -382,13 +338,8 @@ impl<W> Replica<W> {
             };
             tombstones.push((entry, mark.clone()));
         }
-        let has_skipped = !cleared.is_empty();
-        if has_skipped {
-            self.commit_numbered(cleared, DurabilityLevel::Written);
-        }
         Ok(IndexPage {
             keys: tombstones,
-            has_skipped,
             next,
             bytes,
         })

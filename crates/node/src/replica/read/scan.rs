@@ -34,8 +34,8 @@ use quorate_storage::{RowRange, Storage, Wanted};
 use crate::kinds::rules_of;
 use crate::replica::Replica;
 use crate::replica::read::empty_ranges::RECORDS_MIN;
-use crate::replica::rows::records::{self, BucketRecords, Raw};
-use crate::replica::rows::{Bounds, KeyRef, prefetch, unreadable};
+use crate::replica::rows::records::{self, BucketRecords};
+use crate::replica::rows::{Bounds, KeyRef, decode, prefetch, unreadable};
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
@@ -246,13 +246,6 @@ struct Cursor {
     paused: Option<(Bytes, Option<u64>)>,
 }
 
-/// An entry of the reply whose record is not stripped yet.
-struct RawEntry {
-    key: Bytes,
-    digest: u64,
-    record: Raw<Bytes>,
-}
-
 /// Why the scan of a partition stops after a record.
 enum Stop {
     /// The partition has used up its share, or the reply is full.
@@ -408,11 +401,8 @@ impl ScanJob {
                 .empty_ranges
                 .skip(range.rows(&bucket), range.reverse);
             let (mut left, mut units) = (cursor.left.clone(), units.max(1));
-            let (vnode, sends_records) = (self.vnode(cursor.partition), self.records);
-            let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
-                if sends_records {
-                    more.extend(prefetch::rows_to_strip(vnode, at, record));
-                }
+            let vnode = self.vnode(cursor.partition);
+            let guide = move |at: &[u8], record: &[u8], _: &mut Vec<_>| {
                 let is_listed = Record::has_values(record)
                     && rules
                         .digest(record, now_ms)
@@ -501,8 +491,8 @@ impl ScanJob {
         let mut run = EmptyRun::default();
         let (mut entries, mut found_empty) = (Vec::new(), Vec::new());
         let (mut corrupt, mut stop) = (None, None);
-        let visitor = |row: &[u8], raw: Raw<&[u8]>| {
-            let (key, record) = (bucket.key_of(row), *raw.unstripped());
+        let visitor = |row: &[u8], record: &[u8]| {
+            let key = bucket.key_of(row);
             let weight = if self.is_single {
                 1 + Record::count_of(record) / PASSED_ITEMS
             } else {
@@ -516,7 +506,7 @@ impl ScanJob {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
                         is_listed = true;
-                        entries.push(self.add(key, digest, raw));
+                        entries.push(self.add(key, digest, record));
                     }
                     Err(error) => {
                         corrupt = Some(records::decode_error(row, error));
@@ -556,19 +546,11 @@ impl ScanJob {
             None => range.clone(),
         };
         self.add_listed(&**storage, &bucket, &passed, &mut entries)?;
-        for RawEntry {
-            key,
-            digest,
-            record,
-        } in entries
-        {
-            let record = record.strip_encoded(&**storage, KeyRef::new(vnode, self.bucket, &key))?;
-            self.found.push(ScanEntry {
-                key,
-                digest,
-                record,
-            });
+        for entry in &entries {
+            // A replica notices corruption before it sends a record.
+            decode(&entry.record)?;
         }
+        self.found.extend(entries);
         found_empty.extend(run.end(&passed, None));
         for found in found_empty {
             if let Bounds { from, to: Some(to) } = found.rows(&bucket) {
@@ -600,19 +582,19 @@ impl ScanJob {
     }
 
     /// Counts a key for the reply, and returns its entry.
-    fn add(&mut self, key: &[u8], digest: Digest, record: Raw<&[u8]>) -> RawEntry {
+    fn add(&mut self, key: &[u8], digest: Digest, record: &[u8]) -> ScanEntry {
         let record = if self.records {
-            record.copied()
+            Bytes::copy_from_slice(record)
         } else {
-            Raw::default()
+            Bytes::new()
         };
         self.listed.remove(key);
-        self.bytes += size(key, record.unstripped());
+        self.bytes += size(key, &record);
         self.keys_read += 1;
         if self.keys_read > EXTENDED_PAGES_MAX * self.limit {
             self.share.extension = 0;
         }
-        RawEntry {
+        ScanEntry {
             key: Bytes::copy_from_slice(key),
             digest: first_half(digest),
             record,
@@ -626,12 +608,12 @@ impl ScanJob {
         storage: &dyn Storage,
         bucket: &BucketRecords,
         passed: &KeyRange,
-        entries: &mut Vec<RawEntry>,
+        entries: &mut Vec<ScanEntry>,
     ) -> Result<(), Refusal> {
         for key in self.listed.iter().filter(|key| passed.contains(key)) {
             if let Some(record) = bucket.get(storage, key)? {
-                self.bytes += size(key, record.unstripped());
-                entries.push(RawEntry {
+                self.bytes += size(key, &record);
+                entries.push(ScanEntry {
                     key: key.clone(),
                     digest: NO_VALUE,
                     record,

@@ -111,7 +111,7 @@ impl<W> Replica<W> {
         let at = KeyRef::new(vnode, bucket, key);
         let known = match records::get(self.storage(), at) {
             Err(Refusal::Corrupt(_)) => Record::new(),
-            stored => stored?.unwrap_or_default().0,
+            stored => stored?,
         };
         let mut record = known.clone();
         let removed = self.already_removed(at, theirs)?;

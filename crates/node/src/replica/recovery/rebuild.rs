@@ -12,6 +12,7 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use quorate_causal::{Dot, PagedDots, Record};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, DurabilityLevel, Storage, StorageError, Wanted};
@@ -57,13 +58,13 @@ impl RebuildJob {
     ) -> Result<bool, StorageError> {
         let bounds = records::of_partition(self.vnode.partition).resumed_at(Some(&self.from));
         let (found, mut last) = (&mut self.found, None);
-        let visited = records::visit(storage, bounds.as_range(), |key, raw| {
+        let visited = records::visit(storage, bounds.as_range(), |key, stored| {
             // A record that cannot be decoded is noticed when its key is read. Its repair adds its
-            // dots. The dots of purged tombstones belong to the key too.
-            if let Ok(record) = raw.copied().decode() {
-                add_dots(record.unstripped(), found);
+            // dots.
+            if let Ok(record) = Record::decode(&Bytes::copy_from_slice(stored)) {
+                add_dots(&record, found);
             }
-            units = units.saturating_sub(cost(raw.unstripped()));
+            units = units.saturating_sub(cost(stored));
             if units > 0 {
                 return ControlFlow::Continue(());
             }

@@ -12,8 +12,8 @@ use quorate_ring::Partition;
 use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
 use crate::config::Limits;
-use crate::replica::rows::records::{self, Raw};
-use crate::replica::rows::{Bounds, KeyRef, end_of, keys, lazy_purge, prefetch, skip_corrupt};
+use crate::replica::rows::records;
+use crate::replica::rows::{Bounds, KeyRef, end_of, keys, prefetch, skip_corrupt};
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
 
 /// A scan of an index reads this many rows for one unit, because they are small.
@@ -54,7 +54,7 @@ pub(crate) struct DeletedRecord {
     pub(crate) bucket: BucketId,
     pub(crate) key: Bytes,
     /// Empty if the record is corrupt.
-    pub(crate) record: Raw<Bytes>,
+    pub(crate) record: Bytes,
 }
 
 impl RecordDeletion {
@@ -144,7 +144,6 @@ impl RecordDeletion {
                 units = units.saturating_sub(REMOVAL_UNITS);
             } else if is_selected(bucket) {
                 delete_prefix(Family::Records, keys::records_of(partition, bucket), batch);
-                lazy_purge::delete_markers(partition, bucket, batch);
                 (found.range, units) = (Some(bucket), 0);
             }
             if units > 0 {
@@ -166,9 +165,8 @@ impl RecordDeletion {
             next = Some(after);
         }
         for (at, record) in points {
-            let (partition, bucket, key) = keys::of_record(&at).expect("the scan has parsed it");
+            let (_, bucket, key) = keys::of_record(&at).expect("the scan has parsed it");
             batch.delete(Family::Records, at.clone());
-            lazy_purge::delete_marker(partition, bucket, key, batch);
             // The sweep deletes the rows of a corrupt record when their expiry times have passed.
             for expiry in Record::expiries_of(&record).unwrap_or_default() {
                 batch.delete(Family::Expiries, keys::expiry(expiry, &at));
@@ -176,7 +174,7 @@ impl RecordDeletion {
             found.records.push(DeletedRecord {
                 bucket,
                 key: at.slice_ref(key),
-                record: Raw(record),
+                record,
             });
         }
         let next = next.filter(|next| to.as_ref().is_none_or(|to| next < to));

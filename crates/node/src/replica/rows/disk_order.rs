@@ -4,29 +4,21 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_protocol::{BucketId, KeyRecord, Refusal, VnodeId};
+use quorate_protocol::{BucketId, KeyRecord};
 use quorate_ring::Partition;
 use quorate_storage::{Family, Storage, StorageError};
 
-use crate::replica::rows::records::{self, Raw};
-use crate::replica::rows::{Bounds, KeyRef, after_corrupt, end_of, keys};
+use crate::replica::rows::records;
+use crate::replica::rows::{Bounds, after_corrupt, end_of, keys};
 use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A page ends when its records have this many bytes. A single record may be larger.
 pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// A record with its key.
-#[derive(Debug)]
-pub(crate) struct RawKeyRecord {
-    pub(crate) bucket: BucketId,
-    pub(crate) key: Bytes,
-    pub(crate) record: Raw<Bytes>,
-}
-
 /// Records that follow each other on the disk.
 #[derive(Debug, Default)]
 pub(crate) struct RecordPage {
-    pub(crate) records: Vec<RawKeyRecord>,
+    pub(crate) records: Vec<KeyRecord>,
     /// The size of their rows, in bytes.
     pub(crate) bytes: usize,
     /// The storage key from which to continue. `None` at the end of the partition, and at corrupt
@@ -34,39 +26,6 @@ pub(crate) struct RecordPage {
     pub(crate) next: Option<Vec<u8>>,
     /// Whether corrupt data was left out.
     pub(crate) has_gap: bool,
-}
-
-impl RecordPage {
-    /// The records of this vnode for another replica, without their purged tombstones. A record
-    /// that cannot be decoded stays as it is, and the receiver skips it.
-    ///
-    /// # Errors
-    /// A refusal, if the tombstone index cannot be read at the moment.
-    pub(crate) fn stripped(
-        &self,
-        storage: &dyn Storage,
-        vnode: VnodeId,
-    ) -> Result<Vec<KeyRecord>, Refusal> {
-        let mut all = Vec::with_capacity(self.records.len());
-        for RawKeyRecord {
-            bucket,
-            key,
-            record,
-        } in &self.records
-        {
-            let at = KeyRef::new(vnode, *bucket, key);
-            let record = match record.clone().strip_encoded(storage, at) {
-                Err(Refusal::Corrupt(_)) => record.0.clone(),
-                stripped => stripped?,
-            };
-            all.push(KeyRecord {
-                bucket: *bucket,
-                key: key.clone(),
-                record,
-            });
-        }
-        Ok(all)
-    }
 }
 
 /// Reads records for about `units` units, from the storage key `from` on. A partition also has the
@@ -99,10 +58,10 @@ pub(crate) fn read_page(
                 return ControlFlow::Break(());
             }
             page.bytes += at.len() + record.len();
-            page.records.push(RawKeyRecord {
+            page.records.push(KeyRecord {
                 bucket,
                 key: Bytes::copy_from_slice(key),
-                record: Raw(record).copied(),
+                record: Bytes::copy_from_slice(record),
             });
             if !is_full(units, &page) {
                 return ControlFlow::Continue(());

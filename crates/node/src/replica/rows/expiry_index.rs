@@ -9,7 +9,7 @@ use quorate_protocol::{BucketId, Refusal, VnodeId};
 use quorate_ring::ReplicaSetId;
 use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
-use crate::replica::rows::records::{self, Raw};
+use crate::replica::rows::records;
 use crate::replica::rows::{Bounds, KeyRef, keys, prefetch};
 use crate::replica::units::SEEK_UNITS;
 
@@ -46,9 +46,9 @@ pub(crate) fn key_of<'a>(row: &'a [u8], value: &[u8]) -> Option<KeyRef<'a>> {
 }
 
 /// The record that a row names. It is empty if it was deleted.
-pub(crate) fn record_of(storage: &dyn Storage, row: &[u8]) -> Result<Raw<Record>, Refusal> {
+pub(crate) fn record_of(storage: &dyn Storage, row: &[u8]) -> Result<Record, Refusal> {
     let at = keys::record_of_expiry(row).unwrap_or_default();
-    Ok(records::get_raw(storage, at)?.unwrap_or_default())
+    records::get_at(storage, at)
 }
 
 /// Adds expiry times of a record to the index.

@@ -6,7 +6,7 @@
 //! tombstone index also begin with partition and replica set.
 
 use quorate_causal::{Actor, PageId};
-use quorate_merkle::{Range, position};
+use quorate_merkle::Range;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
@@ -216,21 +216,6 @@ pub(super) fn residual_tombstones_in(vnode: VnodeId) -> Vec<u8> {
 /// The key of the row for one key.
 pub(super) fn residual_tombstones(at: KeyRef<'_>) -> Vec<u8> {
     [RESIDUAL_TOMBSTONES, &tombstones(at)].concat()
-}
-
-/// The prefix of the purge markers of one bucket in one partition (see `lazy_purge`). Each
-/// overwritten key has a marker, so these keys consist of short hashes. A collision replaces or
-/// deletes a marker, and its tombstones are then collected once more.
-pub(super) fn purge_markers(partition: Partition, bucket: BucketId) -> Vec<u8> {
-    let hash = blake3::hash(&bucket.0);
-    [b"~", &partition.0.to_be_bytes()[..], &hash.as_bytes()[..4]].concat()
-}
-
-/// The key of the marker for one key.
-pub(super) fn purge_marker(partition: Partition, bucket: BucketId, key: &[u8]) -> Vec<u8> {
-    let mut out = purge_markers(partition, bucket);
-    out.extend_from_slice(&position(&bucket.0, key).to_be_bytes());
-    out
 }
 
 /// The key of a row in the expiry index. It consists of the expiry time, and the storage key of

@@ -1,14 +1,23 @@
 //! The rows of the leaves of Merkle trees. Each has the digest of the live values of one record.
+//!
+//! The *header* of the record may follow the digest: the record without the data of its only value
+//! ([`quorate_crdt::header_of`]). An overwrite reads it instead of the record.
+//!
+//! *Invariant:* a header is written in one batch with its record. Each later change of the record
+//! replaces or deletes the header.
 
 use std::ops::ControlFlow;
 
-use quorate_causal::Digest;
+use bytes::Bytes;
+use quorate_causal::{Digest, Record};
 use quorate_merkle::{Range, position};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Family, Shortcut, Storage, StorageError, Wanted};
 
 use crate::replica::rows::{Bounds, KeyRef, keys, prefetch};
 use crate::replica::units::SEEK_UNITS;
+
+const DIGEST_BYTES: usize = size_of::<Digest>();
 
 /// The place of a key in the Merkle tree of its vnode.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +47,26 @@ impl<'a> Leaf<'a> {
 /// The digest in a leaf. `None` if the leaf is absent or has no valid digest.
 pub(crate) fn get(storage: &dyn Storage, leaf: Leaf<'_>) -> Result<Option<Digest>, StorageError> {
     let stored = storage.get(Family::Trees, &leaf.row())?;
-    Ok(stored.and_then(|digest| Some(Digest(digest[..].try_into().ok()?))))
+    Ok(stored.and_then(|value| value.first_chunk().copied().map(Digest)))
+}
+
+/// The header in a leaf. `None` if the leaf is absent, has no header, or cannot be read.
+pub(crate) fn header(storage: &dyn Storage, leaf: Leaf<'_>) -> Option<Record> {
+    let stored = storage.get(Family::Trees, &leaf.row()).ok()??;
+    let header = has_header(&stored).then(|| stored.slice(DIGEST_BYTES..))?;
+    Record::decode(&header).ok()
+}
+
+fn has_header(value: &[u8]) -> bool {
+    value.len() > DIGEST_BYTES
+}
+
+/// The leaf to prefetch instead of a record, if it has a header.
+pub(crate) fn shortcut(at: KeyRef<'_>) -> Shortcut {
+    Shortcut {
+        row: prefetch::leaf(at),
+        suffices: has_header,
+    }
 }
 
 /// Whether this row is corrupt.
@@ -49,11 +77,33 @@ pub(crate) fn is_corrupt(storage: &dyn Storage, row: &[u8]) -> bool {
     )
 }
 
-/// Stores a leaf, or deletes it if there is no digest.
+/// Stores a leaf without a header, or deletes it if there is no digest.
 pub(crate) fn put(leaf: Leaf<'_>, digest: Option<Digest>, batch: &mut Batch) {
-    match digest {
-        Some(Digest(digest)) => batch.put(Family::Trees, leaf.row(), digest.to_vec()),
-        None => batch.delete(Family::Trees, leaf.row()),
+    put_with_header(leaf, digest, None, batch);
+}
+
+/// Like [`put`], with the header of the record that is in the same batch.
+pub(super) fn put_with_header(
+    leaf: Leaf<'_>,
+    digest: Option<Digest>,
+    header: Option<&Record>,
+    batch: &mut Batch,
+) {
+    let Some(Digest(digest)) = digest else {
+        return batch.delete(Family::Trees, leaf.row());
+    };
+    let header = header.map_or(Bytes::new(), Record::encode);
+    batch.put(Family::Trees, leaf.row(), [&digest, &header[..]].concat());
+}
+
+/// Deletes the header of a leaf, if it has one. The digest stays.
+pub(super) fn delete_header(storage: &dyn Storage, leaf: Leaf<'_>, batch: &mut Batch) {
+    let row = leaf.row();
+    match storage.get(Family::Trees, &row) {
+        Ok(Some(value)) if has_header(&value) => {
+            batch.put(Family::Trees, row, value.slice(..DIGEST_BYTES));
+        }
+        _ => {}
     }
 }
 
@@ -73,7 +123,9 @@ pub(crate) fn visit(
     Bounds { from, to }: &Bounds,
     mut visitor: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
 ) -> Result<(), StorageError> {
-    storage.visit(Family::Trees, from, to.as_deref(), &mut visitor)
+    storage.visit(Family::Trees, from, to.as_deref(), &mut |row, value| {
+        visitor(row, &value[..value.len().min(DIGEST_BYTES)])
+    })
 }
 
 /// The first `count` of these leaves.

@@ -5,12 +5,7 @@
 //! treat the key of a row as an opaque position, from which a scan can continue.
 //!
 //! *Invariant:* only [`records::put`] stores a record. It also updates the record's leaf, and its
-//! rows in the tombstone index and the expiry index. It deletes the purge marker with the record.
-//! Only [`lazy_purge::purge`] stores a purge marker, and it deletes the index row in the same
-//! batch.
-//!
-//! *Invariant (R14, R15):* a record that may still have lazily purged tombstones leaves this folder
-//! only as a [`Raw`](records::Raw).
+//! rows in the tombstone index and the expiry index.
 
 pub(crate) mod bulk_delete;
 pub(crate) mod corrupt_marks;
@@ -19,7 +14,6 @@ pub(crate) mod dot_pages;
 pub(crate) mod expiry_index;
 pub(crate) mod hints;
 mod keys;
-pub(crate) mod lazy_purge;
 pub(crate) mod leaves;
 pub(crate) mod meta;
 pub(crate) mod prefetch;

@@ -5,13 +5,11 @@
 
 use std::ops::ControlFlow;
 
-use quorate_causal::Record;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::{Family, Priority, Row, Storage, Ticket, Wanted, WantedRange};
 
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
-use crate::replica::rows::lazy_purge::{self, IndexScan};
 use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::records::of_partition_from;
 use crate::replica::rows::{Bounds, KeyRef, keys, tombstone_index};
@@ -112,13 +110,11 @@ pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> Wanted
     range(Family::Records, bounds, units, |_, record, _| cost(record))
 }
 
-/// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads, with their
-/// index rows.
+/// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads.
 pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
     let bounds = of_partition_from(vnode.partition, from);
     let mut bytes = 0;
-    range(Family::Records, bounds, units, move |key, record, more| {
-        more.extend(rows_to_strip(vnode, key, record));
+    range(Family::Records, bounds, units, move |key, record, _| {
         bytes += key.len() + record.len();
         if bytes < PAGE_BYTES_MAX {
             cost(record)
@@ -128,42 +124,21 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
     })
 }
 
-/// The next `count` rows of a vnode's tombstone index, their records and their purge markers.
+/// The next `count` rows of a vnode's tombstone index, and their records.
 pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> Wanted {
-    marked_tombstones(vnode, from, count, IndexScan::default())
-}
-
-/// Like [`tombstones`], without the records that the scan skips.
-pub(crate) fn marked_tombstones(
-    vnode: VnodeId,
-    from: Option<&[u8]>,
-    count: usize,
-    scan: IndexScan,
-) -> Wanted {
     let bounds = tombstone_index::bounds(vnode, from);
-    range(Family::Tombstones, bounds, count, move |row, mark, more| {
-        if let Some(at) = keys::of_tombstones(row).filter(|_| !scan.skips(mark)) {
-            more.extend(record(at));
-        }
+    range(Family::Tombstones, bounds, count, |row, _, more| {
+        more.extend(keys::of_tombstones(row).into_iter().flat_map(record));
         1
     })
 }
 
-/// The record of a key, its row in the tombstone index and its purge marker (see `lazy_purge`).
-pub(crate) fn record(at: KeyRef<'_>) -> [Row; 3] {
+/// The record of a key, and its row in the tombstone index.
+pub(crate) fn record(at: KeyRef<'_>) -> [Row; 2] {
     [
         (Family::Records, keys::record(at)),
         (Family::Tombstones, keys::tombstones(at)),
-        lazy_purge::marker_row(at),
     ]
-}
-
-/// The index row and the purge marker for the record with the storage key `at`, if the record has
-/// tombstones.
-pub(crate) fn rows_to_strip(vnode: VnodeId, at: &[u8], stored: &[u8]) -> impl Iterator<Item = Row> {
-    let key = keys::of_record(at).filter(|_| Record::interval_count_of(stored) > 0);
-    let rows = key.map(|(_, bucket, key)| record(KeyRef::new(vnode, bucket, key)));
-    rows.into_iter().flatten().skip(1)
 }
 
 /// The row of a key's leaf.

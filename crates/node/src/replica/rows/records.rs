@@ -4,84 +4,23 @@ use std::fmt::Display;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Digest, Record, Sibling};
+use quorate_causal::{Digest, Record, Sibling};
 use quorate_protocol::{BucketId, Refusal};
 use quorate_ring::Partition;
 use quorate_storage::{Batch, Family, Row, RowRange, Storage, StorageError, Wanted, WantedRange};
 
-use crate::replica::rows::lazy_purge::{self, IndexRow};
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::{
-    Bounds, KeyRef, decode, encoded, end_of, expiry_index, keys, malformed, tombstone_index,
-    unreadable,
+    Bounds, KeyRef, decode, end_of, expiry_index, keys, malformed, tombstone_index, unreadable,
 };
+use crate::replica::units::value_bytes;
 
-/// A record as the disk has it, decoded or encoded. It may have tombstones that were purged lazily
-/// (see [`lazy_purge`]). Strip it before it is merged, or sent to another node.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Raw<T>(pub(super) T);
-
-impl<T> Raw<T> {
-    /// The record with its purged tombstones, for work that needs only its values or its size.
-    pub(crate) fn unstripped(&self) -> &T {
-        &self.0
-    }
-}
-
-impl Raw<Record> {
-    /// The record without its purged tombstones, and what the tombstone index has about it.
-    ///
-    /// # Errors
-    /// A refusal, if the index cannot be read at the moment.
-    pub(crate) fn strip(
-        self,
-        storage: &dyn Storage,
-        at: KeyRef<'_>,
-    ) -> Result<(Record, IndexRow), Refusal> {
-        let mut record = self.0;
-        let index_row = lazy_purge::strip(storage, at, &mut record)?;
-        Ok((record, index_row))
-    }
-}
-
-impl Raw<Bytes> {
-    pub(crate) fn decode(&self) -> Result<Raw<Record>, DecodeError> {
-        Record::decode(&self.0).map(Raw)
-    }
-
-    /// The encoded record without its purged tombstones.
-    ///
-    /// # Errors
-    /// A refusal, if the index cannot be read at the moment, or the record cannot be decoded.
-    pub(crate) fn strip_encoded(
-        self,
-        storage: &dyn Storage,
-        at: KeyRef<'_>,
-    ) -> Result<Bytes, Refusal> {
-        let mut record = decode(&self.0)?;
-        Ok(match lazy_purge::strip(storage, at, &mut record)? {
-            IndexRow::Absent => storage.count_as_read(encoded(&record)),
-            _ => self.0,
-        })
-    }
-}
-
-impl Raw<&[u8]> {
-    pub(crate) fn copied(self) -> Raw<Bytes> {
-        Raw(Bytes::copy_from_slice(self.0))
-    }
-}
-
-/// The record of a key, and what the tombstone index has about it.
+/// The record of a key. It is empty if the key has none.
 ///
 /// # Errors
 /// A refusal. It is [`Refusal::Corrupt`] only if the record itself is corrupt.
-pub(crate) fn get(
-    storage: &dyn Storage,
-    at: KeyRef<'_>,
-) -> Result<Option<(Record, IndexRow)>, Refusal> {
-    let raw = get_raw(storage, &keys::record(at))?;
-    raw.map(|raw| raw.strip(storage, at)).transpose()
+pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Refusal> {
+    get_at(storage, &keys::record(at))
 }
 
 /// The encoded record of a key. It has no bytes if the key has no record.
@@ -89,8 +28,9 @@ pub(crate) fn get(
 /// # Errors
 /// As for [`get`]. So a replica notices corruption before it sends a record.
 pub(crate) fn get_encoded(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Bytes, Refusal> {
-    let stored = get_bytes(storage, &keys::record(at))?;
-    Raw(stored.unwrap_or_default()).strip_encoded(storage, at)
+    let stored = get_bytes(storage, &keys::record(at))?.unwrap_or_default();
+    decode(&stored)?;
+    Ok(stored)
 }
 
 /// The digest of the live values of a key.
@@ -105,9 +45,9 @@ pub(crate) fn digest(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Digest, Re
     Record::digest_of(&stored, 0).map_err(|error| Refusal::Corrupt(error.to_string()))
 }
 
-pub(super) fn get_raw(storage: &dyn Storage, row: &[u8]) -> Result<Option<Raw<Record>>, Refusal> {
-    let stored = get_bytes(storage, row)?;
-    stored.map(|stored| decode(&stored).map(Raw)).transpose()
+/// Like [`get`], by the storage key of the record.
+pub(super) fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Refusal> {
+    decode(&get_bytes(storage, row)?.unwrap_or_default())
 }
 
 fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Refusal> {
@@ -120,7 +60,10 @@ fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Refusal
 pub(crate) struct Shape {
     /// The digest of the record's live dots. `None` if it has no live dots.
     digest: Option<Digest>,
-    has_tombstones: bool,
+    /// See [`Record::needs_purge`].
+    needs_purge: bool,
+    /// Whether its leaf may have a header.
+    allows_header: bool,
     /// The expiry times of its values, in ascending order.
     expiries: Vec<u64>,
     /// Whether it has a value that never expires.
@@ -134,7 +77,8 @@ impl Shape {
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         Shape {
             digest: (!record.live().is_empty()).then(|| quorate_crdt::compared_digest(record)),
-            has_tombstones: !record.tombstones().is_empty(),
+            needs_purge: record.needs_purge(),
+            allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
             is_undated: expiries.is_empty() && live.any(is_value),
             expiries,
         }
@@ -146,7 +90,7 @@ impl Shape {
     pub(crate) fn of_damaged(known: &Record, record: &Record) -> Shape {
         let after = Shape::of(record);
         Shape {
-            has_tombstones: !after.has_tombstones,
+            needs_purge: !after.needs_purge,
             expiries: expiry_index::times_of(known),
             ..after
         }
@@ -156,8 +100,8 @@ impl Shape {
         self.digest
     }
 
-    pub(crate) fn has_tombstones(&self) -> bool {
-        self.has_tombstones
+    pub(crate) fn needs_purge(&self) -> bool {
+        self.needs_purge
     }
 
     pub(crate) fn is_undated(&self) -> bool {
@@ -170,18 +114,18 @@ impl Shape {
 #[must_use]
 pub(crate) struct Stored<'a> {
     pub(crate) shape: Shape,
-    /// The leaf, if it has changed.
+    /// The leaf, if its digest has changed.
     pub(crate) leaf: Option<Leaf<'a>>,
     /// The expiry times that are new in the expiry index.
     pub(crate) new_expiries: Vec<u64>,
-    /// Whether the garbage collection must visit the vnode: the record has tombstones, or has got a
-    /// row in the tombstone index.
+    /// Whether the garbage collection must visit the vnode: the record has a row in the tombstone
+    /// index.
     pub(crate) is_indexed: bool,
 }
 
 /// Adds a record to a batch, or deletes it if it is empty. Also updates its rows in the other
-/// families. `before` describes the previous record. `is_busy` says whether an overwrite marks the
-/// key as busy (see [`lazy_purge`]).
+/// families. `before` describes the previous record. The leaf gets a header only for a value
+/// of at least `value_bytes_min` bytes.
 ///
 /// A new kind of row must also be deleted with its bucket (`deletion::bucket_purge`), and with its
 /// vnode (`vnode_rows`).
@@ -190,7 +134,7 @@ pub(crate) fn put<'a>(
     at: KeyRef<'a>,
     before: &Shape,
     record: &Record,
-    is_busy: impl FnOnce() -> bool,
+    value_bytes_min: usize,
     batch: &mut Batch,
 ) -> Stored<'a> {
     let (row, after) = (keys::record(at), Shape::of(record));
@@ -204,16 +148,21 @@ pub(crate) fn put<'a>(
     expiry_index::put(at, &new_expiries, batch);
     if record.is_empty() {
         batch.delete(Family::Records, row);
-        lazy_purge::delete_marker(at.vnode.partition, at.bucket, at.key, batch);
     } else {
         batch.put(Family::Records, row, record.encode());
     }
     let leaf = (before.digest != after.digest).then(|| Leaf::of(at));
-    if let Some(leaf) = leaf {
-        leaves::put(leaf, after.digest, batch);
+    if leaf.is_some() || before.allows_header || after.allows_header {
+        let has_header = after.allows_header && value_bytes(record) >= value_bytes_min;
+        let header = has_header.then(|| quorate_crdt::header_of(record));
+        let leaf = leaf.unwrap_or_else(|| Leaf::of(at));
+        leaves::put_with_header(leaf, after.digest, header.flatten().as_ref(), batch);
+    } else if before.digest.is_none() && !before.needs_purge {
+        // The disk may have lost the record. Its header would then lack the new tombstones.
+        leaves::delete_header(storage, Leaf::of(at), batch);
     }
-    let mut is_indexed = after.has_tombstones;
-    if before.has_tombstones != after.has_tombstones {
+    let mut is_indexed = after.needs_purge;
+    if before.needs_purge != after.needs_purge {
         // The garbage collection may also need the row for a value that has expired.
         is_indexed |= !after.expiries.is_empty();
         if is_indexed {
@@ -221,8 +170,6 @@ pub(crate) fn put<'a>(
         } else {
             batch.delete(Family::Tombstones, keys::tombstones(at));
         }
-    } else if after.has_tombstones && leaf.is_some() {
-        lazy_purge::put_busy_mark(storage, at, is_busy(), batch);
     }
     Stored {
         shape: after,
@@ -250,11 +197,9 @@ pub(super) fn of_partition_from(partition: Partition, from: &[u8]) -> Bounds {
 pub(crate) fn visit(
     storage: &dyn Storage,
     range: RowRange<'_>,
-    mut visitor: impl FnMut(&[u8], Raw<&[u8]>) -> ControlFlow<()>,
+    mut visitor: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
 ) -> Result<(), StorageError> {
-    storage.visit_range(Family::Records, range, &mut |row, record| {
-        visitor(row, Raw(record))
-    })
+    storage.visit_range(Family::Records, range, &mut visitor)
 }
 
 /// The records in a range, until `guide` stops the prefetch.
@@ -303,12 +248,8 @@ impl BucketRecords {
         &row[self.prefix.len()..]
     }
 
-    pub(crate) fn get(
-        &self,
-        storage: &dyn Storage,
-        key: &[u8],
-    ) -> Result<Option<Raw<Bytes>>, Refusal> {
-        Ok(get_bytes(storage, &self.row(key))?.map(Raw))
+    pub(crate) fn get(&self, storage: &dyn Storage, key: &[u8]) -> Result<Option<Bytes>, Refusal> {
+        get_bytes(storage, &self.row(key))
     }
 
     fn row(&self, key: &[u8]) -> Vec<u8> {

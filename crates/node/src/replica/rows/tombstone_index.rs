@@ -1,17 +1,18 @@
 //! The tombstone index: one row for each record with tombstones or expired values to
-//! garbage-collect. The row contains a mark of garbage collection, or nothing.
+//! garbage-collect. The row contains a mark of garbage collection, or nothing. The tombstones of a
+//! self-contained record need no row.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, VnodeId};
+use quorate_protocol::{BucketId, Refusal, VnodeId};
 use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
 use crate::replica::rows::bulk_delete::delete_prefix;
 use crate::replica::rows::{
-    Bounds, KeyRef, end_of, expiry_index, keys, malformed, prefetch, skip_corrupt,
+    Bounds, KeyRef, end_of, expiry_index, keys, malformed, prefetch, skip_corrupt, unreadable,
 };
 
 /// The position before the first row of a vnode.
@@ -30,11 +31,20 @@ pub(crate) fn key_of(row: &[u8]) -> Option<KeyRef<'_>> {
 }
 
 /// The mark in the row of a key. `None` if the key has no row.
-pub(crate) fn mark_of(
-    storage: &dyn Storage,
-    at: KeyRef<'_>,
-) -> Result<Option<Bytes>, StorageError> {
+fn mark_of(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Option<Bytes>, StorageError> {
     storage.get(Family::Tombstones, &keys::tombstones(at))
+}
+
+/// Whether the row of a key is absent or corrupt.
+///
+/// # Errors
+/// A refusal, if the index cannot be read at the moment.
+pub(crate) fn is_lost(storage: &dyn Storage, at: KeyRef<'_>) -> Result<bool, Refusal> {
+    match mark_of(storage, at) {
+        Ok(mark) => Ok(mark.is_none()),
+        Err(StorageError::Corrupt { .. }) => Ok(true),
+        Err(error) => Err(unreadable(&error)),
+    }
 }
 
 /// Whether this row is corrupt.
@@ -55,17 +65,12 @@ pub(crate) fn put_unmarked(at: KeyRef<'_>, batch: &mut Batch) {
     put_marked(at, Bytes::new(), batch);
 }
 
-/// Removes the mark from a row that a scan has found.
-pub(crate) fn clear_mark(row: Bytes, batch: &mut Batch) {
-    batch.put(Family::Tombstones, row, Bytes::new());
-}
-
 /// Deletes the row of a record that has nothing to collect any more. Returns the expiry times of
 /// the record, which this adds to the expiry index again. The sweep must visit them again, because
 /// the clock may have been set back since it has passed a value on.
 #[must_use]
 pub(crate) fn delete(at: KeyRef<'_>, record: &Record, batch: &mut Batch) -> Vec<u64> {
-    debug_assert!(record.tombstones().is_empty());
+    debug_assert!(!record.needs_purge());
     batch.delete(Family::Tombstones, keys::tombstones(at));
     let expiries = expiry_index::times_of(record);
     expiry_index::put(at, &expiries, batch);

@@ -4,6 +4,7 @@
 //! and sends it to the other replicas.
 
 use std::borrow::Cow;
+use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,6 +41,8 @@ pub(crate) struct KeyPlan {
     pub(crate) max_siblings: usize,
     /// Whether the key has replicas in several regions.
     pub(crate) has_several_regions: bool,
+    /// Whether the write probably needs only the header of the record.
+    pub(crate) tries_header: bool,
 }
 
 impl KeyPlan {
@@ -92,7 +95,39 @@ impl<W> Replica<W> {
             // A dot that is created and never sent would leave a permanent gap in every clock.
             *self.generator(write.vnode) = before;
         })?;
-        for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(&made) {
+        self.cache_dots(write, records, &made, role);
+        Ok(made.into_iter().map(|(change, _)| change).collect())
+    }
+
+    /// Like [`Replica::changes`], from the header of the write's only record. `None` if the write is
+    /// refused, or keeps the old value. Then no dot was created, and the record must decide.
+    pub(super) fn change_of_header(
+        &mut self,
+        write: &VnodeWrite,
+        header: &Record,
+    ) -> Option<Change> {
+        let (before, records) = (self.generator(write.vnode).clone(), slice::from_ref(header));
+        match self.make_changes(write, records, Role::Replica) {
+            Ok(mut made) if made[0].0.record.replaces(header) => {
+                self.cache_dots(write, records, &made, Role::Replica);
+                made.pop().map(|(change, _)| change)
+            }
+            _ => {
+                *self.generator(write.vnode) = before;
+                None
+            }
+        }
+    }
+
+    /// Tells the dot cache the last dot of each key of a write.
+    fn cache_dots(
+        &mut self,
+        write: &VnodeWrite,
+        records: &[Record],
+        made: &[(Change, Option<Dot>)],
+        role: Role,
+    ) {
+        for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(made) {
             let Some(dot) = *last_dot else { continue };
             let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
             if needs_dot_ranges(record, role) {
@@ -101,7 +136,6 @@ impl<W> Replica<W> {
                 self.dot_cache.update(&at, dot);
             }
         }
-        Ok(made.into_iter().map(|(change, _)| change).collect())
     }
 
     fn make_changes(
@@ -130,13 +164,16 @@ impl<W> Replica<W> {
                     }
                     Ok((change, last_dot))
                 });
-            let (change, last_dot) = change.map_err(|refusal| {
+            let (mut change, last_dot) = change.map_err(|refusal| {
                 if is_one {
                     refusal
                 } else {
                     refusal.of_key(&key.bucket_name, &String::from_utf8_lossy(&key.key))
                 }
             })?;
+            if let Some(whole) = self.self_contained(key, record, &change.record) {
+                change.record = whole;
+            }
             if !change.replies.is_empty() {
                 steps += change.steps;
                 reply_bytes += change.replies.iter().map(Reply::size).sum::<usize>();
@@ -296,14 +333,18 @@ impl<W> Replica<W> {
     }
 }
 
-/// Whether to admit a key to the dot cache: it has tombstones or many items, with which its next
-/// dot range can coalesce. A fallback lacks the full record, so it admits every key.
+/// Whether to admit a key to the dot cache: it has tombstones or items with which its next dot
+/// range can coalesce, and these are many or wait for their purge. A fallback lacks the full record, so it admits every key.
 ///
 /// Other keys stay out of the dot cache, so that they evict no busy key. Their ranges would also
 /// span a long time, and each hole of a clock in that time would leave a residual tombstone.
 fn needs_dot_ranges(record: &Record, role: Role) -> bool {
     const ITEMS_MIN: usize = 4;
-    role == Role::Fallback || !record.tombstones().is_empty() || record.live().len() >= ITEMS_MIN
+    let items = record
+        .live()
+        .len()
+        .max(record.tombstones().interval_count());
+    role == Role::Fallback || record.needs_purge() || items >= ITEMS_MIN
 }
 
 /// Refuses a request whose answer needs more memory than its client has for it. See

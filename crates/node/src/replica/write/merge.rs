@@ -150,7 +150,15 @@ impl<W> Replica<W> {
         source: Source,
         changes: &mut Uncommitted,
     ) -> Result<Merged, Refusal> {
-        let record = self.load_record(at.vnode, at.bucket, at.key)?;
+        // Only a write stores all its tombstones, so only a write is sure to replace the value.
+        let is_write = matches!(source, Source::Write { .. });
+        let record = match is_write
+            .then(|| self.header_to_merge(at, incoming))
+            .flatten()
+        {
+            Some(header) => header,
+            None => self.load_record(at.vnode, at.bucket, at.key)?,
+        };
         let removed = self.already_removed(at, incoming)?;
         self.merge_record(at, record, &removed, incoming, source, changes)
     }
@@ -215,6 +223,7 @@ impl<W> Replica<W> {
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
         let changed = !already_removed.is_empty() || !is_same;
+        let has_missed_writes = record.is_self_contained() && has_unseen_end(&record, seen);
         let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
         if source == Source::DryRun {
             return Ok(Merged {
@@ -240,6 +249,9 @@ impl<W> Replica<W> {
             "the clock contains all live dots"
         );
         self.queue_check(id, bucket, key, &change.already_seen);
+        if has_missed_writes {
+            self.note_holes(id, record.tombstones());
+        }
         Ok(Merged {
             record,
             awaits_check: must_wait || has_unknown,
@@ -261,6 +273,14 @@ fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Ve
         |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot) && !is_live(dot);
     let brings = incoming.live().iter();
     brings.filter(|s| is_late(s.range.dot)).cloned().collect()
+}
+
+/// Whether a tombstone interval of the record ends with a dot that is not in `seen`.
+fn has_unseen_end(record: &Record, seen: &dyn DotView) -> bool {
+    record.tombstones().iter().any(|(actor, intervals)| {
+        let mut ends = intervals.iter().map(|(_, counter)| Dot { actor, counter });
+        ends.any(|dot| !seen.contains(dot))
+    })
 }
 
 /// The changes of a merge, decoded.

@@ -5,14 +5,15 @@ pub(crate) mod condition;
 mod confirmed;
 pub(crate) mod extensions;
 pub(crate) mod merge;
+mod overwrite;
 pub(crate) mod reserve;
 mod store;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{Record, Sibling};
-use quorate_crdt::CausalContext;
+use quorate_causal::{Dot, Record};
+use quorate_crdt::{CausalContext, Change};
 use quorate_protocol::{Refusal, VnodeId};
 use quorate_ring::NodeId;
 
@@ -58,7 +59,7 @@ pub(crate) struct Written {
     /// other writes.
     pub(crate) stored: CausalContext,
     /// The values that the write has replaced although its client did not name them.
-    pub(crate) overwritten: Vec<Sibling>,
+    pub(crate) overwritten: Vec<Dot>,
     /// The record afterwards.
     pub(crate) record: Record,
     /// Whether the answer may show the record. The copy of an incomplete vnode alone is not enough.
@@ -96,9 +97,7 @@ impl<W> Replica<W> {
     /// A refusal, or the keys that must be read first. Then nothing is changed.
     pub(crate) fn write(&mut self, write: &VnodeWrite) -> Result<(Due, Vec<Written>), Unwritten> {
         self.check_backlog()?;
-        let records =
-            write.load(|write_to| self.load_record(write.vnode, write_to.bucket, &write_to.key))?;
-        let made = self.changes(write, &records, Role::Replica)?;
+        let (records, made) = self.load_and_change(write)?;
         let source = Source::Write {
             durable: write.durable,
         };
@@ -117,5 +116,21 @@ impl<W> Replica<W> {
             written.push(self.written(write.vnode, key, change, merged.record));
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))
+    }
+
+    /// Computes the changes of a write. Also returns the records or headers into which they merge.
+    fn load_and_change(
+        &mut self,
+        write: &VnodeWrite,
+    ) -> Result<(Vec<Record>, Vec<Change>), Unwritten> {
+        self.load_vnode(write.vnode)?;
+        if let Some(header) = self.header_to_write(write)
+            && let Some(change) = self.change_of_header(write, &header)
+        {
+            return Ok((vec![header], vec![change]));
+        }
+        let records = write.load(|key| self.load_record(write.vnode, key.bucket, &key.key))?;
+        let made = self.changes(write, &records, Role::Replica)?;
+        Ok((records, made))
     }
 }

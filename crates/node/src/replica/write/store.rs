@@ -21,10 +21,8 @@ impl<W> Replica<W> {
         batch: &mut Batch,
     ) {
         let at = KeyRef::new(id, bucket, key);
-        // Only a single value with small tombstones is busy, so no record grows while the garbage
-        // collection skips it.
-        let is_busy = || record.live().len() == 1 && self.is_purged_lazily(record);
-        let stored = records::put(self.storage(), at, before, record, is_busy, batch);
+        let value_bytes_min = self.header_value_bytes_min;
+        let stored = records::put(self.storage(), at, before, record, value_bytes_min, batch);
         let after = &stored.shape;
         self.sweep.noticed(&stored.new_expiries);
         let more = i64::from(after.is_undated()) - i64::from(before.is_undated());
@@ -35,7 +33,7 @@ impl<W> Replica<W> {
             self.empty_ranges.remove(&at.row());
         }
         // A tombstone changes what reads return, even if its value has never been here.
-        if stored.leaf.is_some() || (after.has_tombstones() && !before.has_tombstones()) {
+        if stored.leaf.is_some() || (after.needs_purge() && !before.needs_purge()) {
             self.notifications.note(bucket, key);
         }
         if let Some(leaf) = stored.leaf {

@@ -153,13 +153,15 @@ impl World {
     /// values count like those in a context. Otherwise the report is ignored, so the oracle finds
     /// them lost.
     pub(crate) fn on_overwrite(&mut self, overwrite: &Overwrite) {
-        // A replica deletes the data of a value that has expired there. The dot still names it.
-        let replaced = overwrite.replaced.iter().map(|value| {
-            let sent = self.dots.get(&value.range.dot);
-            let sent = sent.filter(|_| value.has_no_data());
-            sent.map_or(&value.payload, |(_, payload, _)| payload)
-        });
-        let (by, replaced) = (value_ids(&overwrite.by), value_ids(replaced));
+        let new = overwrite.by.iter();
+        let new = new.map(|value| (value.range.dot, value.payload.clone()));
+        self.payloads.extend(new);
+        if overwrite.replaced.is_empty() {
+            return;
+        }
+        let by = value_ids(overwrite.by.iter().map(|value| &value.payload));
+        let replaced = overwrite.replaced.iter();
+        let replaced = value_ids(replaced.filter_map(|dot| self.payloads.get(dot)));
         self.overwriting.extend(&by);
         let clients = self.clients.iter_mut();
         let under_way = clients.flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));

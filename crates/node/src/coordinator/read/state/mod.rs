@@ -515,7 +515,7 @@ impl ReadState {
                 if let Heard::Record(record) = heard
                     && !self.fallbacks.has(*node)
                 {
-                    let missing = merged.missing_in(record);
+                    let missing = merged.repair_of(record, self.records().map(|(_, one)| one));
                     if !missing.is_empty() {
                         repairs.push((*node, missing));
                     }

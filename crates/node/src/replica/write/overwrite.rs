@@ -1,0 +1,92 @@
+//! Plain overwrites: writes that replace everything in a record by one whole value (decision 51).
+//!
+//! - Such a write carries all tombstones of its key. Its record is then *self-contained*, and needs
+//!   no garbage collection (rule R14).
+//! - It reads only the *header* of the old record, from the Merkle leaf.
+//!
+//! *Invariant:* a header has a truncated value. So only a change that replaces this value is merged
+//! into it, and no header is stored as a record or sent.
+
+use quorate_causal::{DotView as _, Record};
+use quorate_crdt::sole_value;
+use quorate_protocol::{Merge, VnodeId};
+use quorate_storage::Shortcut;
+
+use crate::replica::Replica;
+use crate::replica::rows::KeyRef;
+use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::write::VnodeWrite;
+use crate::replica::write::change::KeyPlan;
+
+/// An overwrite also carries more tombstones if its value is this many times larger than they are.
+const VALUE_RATIO_MIN: usize = 16;
+
+impl<W> Replica<W> {
+    /// The self-contained record that a change leaves of `own`. `None` unless the change is a plain
+    /// overwrite, and the tombstones are small.
+    pub(super) fn self_contained(
+        &self,
+        plan: &KeyPlan,
+        own: &Record,
+        change: &Record,
+    ) -> Option<Record> {
+        let value = sole_value(change).filter(|_| change.replaces(own))?;
+        // Other replicas may have a value of the read already, without these tombstones.
+        if (plan.read.as_ref()).is_some_and(|read| read.find(value.range.dot).is_some()) {
+            return None;
+        }
+        let mut tombstones = own.tombstones().clone();
+        tombstones.join(change.tombstones());
+        let bytes_max =
+            (value.payload.len() / VALUE_RATIO_MIN).max(self.carried_tombstone_bytes_max);
+        let is_small = tombstones.encode().len() <= bytes_max;
+        is_small
+            .then(|| Record::from_parts(change.live().to_vec(), tombstones).into_self_contained())
+    }
+
+    /// The header from which a client's write may compute its change. `None` if the write needs the
+    /// record. The vnode must be loaded.
+    pub(super) fn header_to_write(&self, write: &VnodeWrite) -> Option<Record> {
+        let [plan] = &write.keys[..] else {
+            return None;
+        };
+        if !plan.tries_header || plan.read.is_some() {
+            return None;
+        }
+        let at = KeyRef::new(write.vnode, plan.bucket, &plan.key);
+        leaves::header(self.storage(), Leaf::of(at))
+    }
+
+    /// The header into which another replica's write may be merged. `None` if the merge needs the
+    /// record.
+    pub(super) fn header_to_merge(&self, at: KeyRef<'_>, incoming: &Record) -> Option<Record> {
+        if !self.is_new_overwrite(at.vnode, incoming) {
+            return None;
+        }
+        leaves::header(self.storage(), Leaf::of(at)).filter(|header| incoming.replaces(header))
+    }
+
+    /// The leaf to prefetch for a merge, if its header is probably enough.
+    pub(crate) fn shortcut_to_merge(&self, merge: &Merge) -> Option<Shortcut> {
+        let [change] = &merge.changes[..] else {
+            return None;
+        };
+        let incoming = Record::decode(&change.record).ok()?;
+        let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
+        let tries_header = merge.hint_for.is_none() && self.is_new_overwrite(at.vnode, &incoming);
+        tries_header.then(|| leaves::shortcut(at))
+    }
+
+    /// Whether a record replaces others by a large value, and this vnode will accept all of it. The
+    /// vnode keeps its old value if it rejects the new one.
+    fn is_new_overwrite(&self, vnode: VnodeId, incoming: &Record) -> bool {
+        let Some(dots) = self.dots(vnode) else {
+            return false;
+        };
+        let mut new = incoming.live().iter().map(|value| value.range.dot);
+        sole_value(incoming).is_some_and(|value| value.payload.len() >= self.header_value_bytes_min)
+            && !incoming.tombstones().is_empty()
+            && self.peer_seen(vnode).is_none()
+            && new.all(|dot| !dots.seen().contains(dot))
+    }
+}
