@@ -5,7 +5,7 @@ from canvas import SMALL, Canvas
 # The left and right edges of the three phases.
 EDGES = [(36, 184), (192, 364), (372, 604)]
 PHASES = [
-    ("1. Written", "by a delete or\nan overwrite"),
+    ("1. Written", "by a delete or\nanother write"),
     ("2. Confirmed", "on disk, by\nall primaries"),
     ("3. Purged", "at least five\nminutes later"),
 ]
@@ -14,7 +14,7 @@ ROWS = [
     (
         "Record with the tombstone",
         "an old copy brings the value back",
-        [(0, 1, "names the removed dots", False), (2, 2, "lazy: until next write", True)],
+        [(0, 1, "names the removed dots", False)],
     ),
     (
         "Row in the tombstone index",
@@ -22,27 +22,24 @@ ROWS = [
         [(0, 1, "lists the key for the next pass", False)],
     ),
     (
-        "Purge marker",
-        "a lost index row would count as a purge",
-        [(2, 2, "lazy: hides tombstone", True)],
-    ),
-    (
         "Residual tombstone",
         "a late copy of an unseen value comes back",
         [(2, 2, "keeps unseen dots", True)],
     ),
 ]
+# A plain overwrite has none of these phases.
+SELF_CONTAINED = "Self-contained record, after a plain overwrite"
 
 
 def draw():
     c = Canvas(
         772,
-        "The life of a tombstone, and its four rows",
+        "The life of a tombstone, and its rows",
         """A tombstone is written, confirmed by all primaries, and purged at least five minutes
         later. Until then, the record has it, and a row in the tombstone index leads garbage
-        collection to it. A lazy purge leaves the record alone and writes a purge marker. A residual
-        tombstone rejects late copies that the replica never saw. The dot clock rejects the
-        others.""",
+        collection to it. A residual tombstone rejects late copies that the replica never saw. The
+        dot clock rejects the others. After a plain overwrite, the tombstone instead stays in a
+        self-contained record, without an index row or a purge.""",
     )
     for (left, right), (name, detail) in zip(EDGES, PHASES, strict=True):
         tip = right + 6 if right != EDGES[-1][1] else right
@@ -60,9 +57,14 @@ def draw():
         for first, last, label, is_optional in bars:
             left, right = EDGES[first][0], EDGES[last][1]
             c.box((left + right) / 2, top + 59, right - left, 34, label, "blue", SMALL, is_optional)
+    top = 170 + 126 * len(ROWS)
+    c.panel(24, top, 592, 116)
+    c.text(36, top + 22, SELF_CONTAINED, size=20, bold=True, anchor="start")
+    c.box(320, top + 59, 568, 34, "keeps the tombstone beside the new value", "blue", SMALL)
+    c.note(36, top + 96, "It skips these phases: no index row, and no purge.", "ink", "start")
     c.caption(
-        "Dashed rows exist only for some keys. A lazy purge avoids",
-        "rewriting a live value. After any purge, the dot clock rejects",
-        "late copies of the values that the replica has seen.",
+        "The dashed row exists only for some keys. After a purge,",
+        "the dot clock rejects late copies of the values that",
+        "the replica has seen.",
     )
     return c

@@ -7,7 +7,7 @@ use crate::{Dot, DotRange};
 /// The last counter that each actor of a node has used for each key. The next dot of a cached key
 /// gets a [range](DotRange) that begins after this counter, so that their tombstones coalesce.
 ///
-/// A miss is safe. It costs the key one more tombstone interval until garbage collection. A stale
+/// A miss is safe. It costs the key one more tombstone interval until its next purge. A stale
 /// entry is not safe, so pass the last dot of every write to [`insert`](Self::insert) or
 /// [`update`](Self::update).
 ///
