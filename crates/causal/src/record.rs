@@ -163,8 +163,8 @@ impl Record {
     }
 
     /// Whether the write of these values has carried all these tombstones. Then each replica with
-    /// the same values has the tombstones, too, or has purged them. So garbage collection need not
-    /// spread them, and they stay in the record (rule R14).
+    /// the same values has the tombstones, too, or has purged them. So they need no garbage
+    /// collection, which would only spread them (rule R14).
     #[must_use]
     pub fn is_self_contained(&self) -> bool {
         self.is_self_contained

@@ -278,7 +278,9 @@ fn run(
     let follows_read = inputs.was_read && !change.is_empty();
     // A client repeats a delete if its outcome was unknown.
     let may_be_repeated = (change.is_empty() || state.is_blank()) && commands.iter().any(removes);
-    let has_removals = || !all.tombstones().is_empty() || state.has_marks();
+    // The tombstones of a self-contained record come from a `SET`, which is no removal.
+    let has_removals =
+        || all.needs_purge() || (follows_read && !all.tombstones().is_empty()) || state.has_marks();
     // The other replicas may delete the data of a value whose new expiry time only this one knows.
     let is_unknown = |item: &Sibling| inputs.own.find(item.range.dot).is_none();
     let lacks_data = follows_read && inputs.read.live().iter().any(is_unknown);

@@ -372,10 +372,12 @@ fn why_left(record: &Record, delta: &Record) -> Vec<String> {
                     .iter()
                     .map(move |(first, last)| format!("{actor}:{}", interval(first, last)))
             });
-            format!(
-                "{dot} is this put: it replaced only what its client had read, which is {}",
-                list(removed)
-            )
+            let what = if delta.is_self_contained() {
+                "it carries all tombstones of its coordinator, which are"
+            } else {
+                "it replaced only what its client had read, which is"
+            };
+            format!("{dot} is this put: {what} {}", list(removed))
         }
         (false, _) => format!("{dot} is still live: this write's context does not name it"),
     };

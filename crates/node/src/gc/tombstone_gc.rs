@@ -3,10 +3,10 @@
 //!
 //! A self-contained record keeps its tombstones, and has no row in the tombstone index (rule R14).
 //!
-//! The first primary of a partition visits all other tombstones of the partition again and again,
-//! in *passes*. In one pass, it has the tombstones confirmed: every replica confirms that it has them
-//! on disk and does not have the removed values. In the next pass, all replicas purge what was
-//! confirmed. A mark in the tombstone index says what was confirmed, so no key waits in memory.
+//! The first primary of a partition visits all other tombstones again and again, in *passes*. In
+//! one pass, it has the tombstones confirmed: every replica confirms that it has them on disk and
+//! does not have the removed values. In the next pass, all replicas purge what was confirmed. A
+//! mark in the tombstone index says what was confirmed, so no key waits in memory.
 //!
 //! The longest timeout of a request lies between two passes. So when a tombstone is purged, every
 //! read that began before the confirmation has ended. Such a read may have got the removed value

@@ -18,6 +18,7 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
+use crate::replica::rows::KeyRef;
 use crate::replica::{KeyAt, decode};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -112,7 +113,8 @@ impl Worker for MissingValueChecks {
                 continue;
             }
             let dots: Vec<Dot> = dots.into_iter().collect();
-            cx.replica.watch_removals(vnode, bucket, &key);
+            cx.replica
+                .watch_removals(KeyRef::new(vnode, bucket, &key), &dots);
             let named = dots.iter().map(|dot| (dot.actor.0, dot.counter)).collect();
             let asked = DotStatusRequest {
                 vnode,

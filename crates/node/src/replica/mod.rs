@@ -58,9 +58,9 @@ pub(crate) struct Replica<W> {
     vnodes: BTreeMap<VnodeId, Vnode>,
     /// Vnodes that may have tombstones to garbage-collect.
     vnodes_with_tombstones: BTreeSet<VnodeId>,
-    /// The keys that are being checked for missing values, by the storage key of their record. The
-    /// flag says whether a removal for the key has arrived since the check began (rule R3).
-    removal_watches: BTreeMap<Bytes, bool>,
+    /// The keys that are being checked for missing values, by the storage key of their record. Each
+    /// has the dots of these values, until a removal for the key arrives (rule R3).
+    removal_watches: BTreeMap<Bytes, Vec<Dot>>,
     /// How many keys are marked as corrupt or lost, and not repaired yet (rule R18). The number may
     /// be too high, but never too low. The marks themselves are only on disk.
     corrupt_keys: u64,

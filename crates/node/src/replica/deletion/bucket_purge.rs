@@ -190,9 +190,9 @@ impl BucketPurgeJob {
             |row: &[u8], _: &[u8]| bucket_of(row).is_some_and(|id| self.dropped.contains(&id));
         match index.slice(replica.storage(), limits, is_dropped, batch) {
             Ok(rows) => {
-                for (row, digest) in rows.iter().filter(|_| has_leaves) {
+                for (row, value) in rows.iter().filter(|_| has_leaves) {
                     if let Some(leaf) = Leaf::parse(row) {
-                        replica.note_deleted_leaf(leaf, digest[..].try_into().ok().map(Digest));
+                        replica.note_deleted_leaf(leaf, leaves::digest_in(value));
                     }
                 }
                 self.indexes.pop_if(|index| index.is_done());

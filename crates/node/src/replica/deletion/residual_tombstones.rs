@@ -170,7 +170,11 @@ impl<W> Replica<W> {
         let dots = self.dots(vnode).expect("the vnode was just loaded");
         let holes = dots.seen().uncovered(tombstones);
         if !holes.is_empty() {
-            self.vnode_state(vnode).residual.add(&holes, false);
+            // A comparison under way continues, or reordered writes of a busy key could starve it.
+            let residual = &mut self.vnode_state(vnode).residual;
+            residual.counters.join(&holes);
+            residual.counters.take_changed();
+            residual.comparison.get_or_insert_default();
         }
     }
 

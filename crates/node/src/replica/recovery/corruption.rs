@@ -91,7 +91,7 @@ impl<W> Replica<W> {
     /// This must not overwrite the local record, because it may contain an acknowledged write that
     /// the other replicas lack. If the record was lost, its key accepts writes even before the
     /// repair. Such a write may arrive after the other replicas have sent their records. If the
-    /// record exists but is corrupt, its key refuses writes.
+    /// record exists but is corrupt, its key accepts only overwrites, which read the header.
     ///
     /// If the local record is an old one, it may show a value that the others have removed. The
     /// next exchange finds that, and starts a missing-value check (rule R3).
@@ -125,9 +125,7 @@ impl<W> Replica<W> {
         self.put_dots(vnode, &mut batch);
         self.unmark_corrupt(vnode, bucket, key, &mut batch);
         let row = Bytes::from(at.row());
-        if !theirs.tombstones().is_empty() {
-            self.removal_arrived(&row);
-        }
+        self.note_removals(&row, theirs);
         self.commit_numbered(batch, DurabilityLevel::Written);
         self.note_unwritten(row);
         Ok(())

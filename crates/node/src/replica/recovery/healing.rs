@@ -307,15 +307,19 @@ impl<W> Replica<W> {
     /// Begins to watch a key for removals. Call this before asking other replicas about its missing
     /// values. If a removal arrives in the meantime, do not restore a value because of their
     /// replies (rule R3).
-    pub(crate) fn watch_removals(&mut self, vnode: VnodeId, bucket: BucketId, key: &[u8]) {
+    pub(crate) fn watch_removals(&mut self, at: KeyRef<'_>, missing: &[Dot]) {
         self.removal_watches
-            .insert(KeyRef::new(vnode, bucket, key).row().into(), false);
+            .insert(at.row().into(), missing.to_vec());
     }
 
-    /// Notes that a removal has arrived for the record with this storage key.
-    pub(crate) fn removal_arrived(&mut self, at: &Bytes) {
-        if let Some(has_arrived) = self.removal_watches.get_mut(at) {
-            *has_arrived = true;
+    /// Notes that a record has arrived for this storage key. Its tombstones count as a removal,
+    /// unless it has all missing values. Otherwise, each further copy of an overwritten value would
+    /// cancel its restore.
+    pub(crate) fn note_removals(&mut self, row: &Bytes, incoming: &Record) {
+        let lacks_any = |missing: &Vec<Dot>| missing.iter().any(|d| incoming.find(*d).is_none());
+        if !incoming.tombstones().is_empty() && self.removal_watches.get(row).is_some_and(lacks_any)
+        {
+            self.removal_watches.remove(row);
         }
     }
 
@@ -328,7 +332,7 @@ impl<W> Replica<W> {
         key: &[u8],
     ) -> bool {
         let at = KeyRef::new(vnode, bucket, key).row();
-        self.removal_watches.remove(at.as_slice()) != Some(false)
+        self.removal_watches.remove(at.as_slice()).is_none()
     }
 
     /// Restores values that this replica has lost. `alive` contains the dots that a missing-value

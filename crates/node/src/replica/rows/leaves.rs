@@ -47,7 +47,12 @@ impl<'a> Leaf<'a> {
 /// The digest in a leaf. `None` if the leaf is absent or has no valid digest.
 pub(crate) fn get(storage: &dyn Storage, leaf: Leaf<'_>) -> Result<Option<Digest>, StorageError> {
     let stored = storage.get(Family::Trees, &leaf.row())?;
-    Ok(stored.and_then(|value| value.first_chunk().copied().map(Digest)))
+    Ok(stored.and_then(|value| digest_in(&value)))
+}
+
+/// The digest in the value of a leaf. `None` if the value is too short.
+pub(crate) fn digest_in(value: &[u8]) -> Option<Digest> {
+    value.first_chunk().copied().map(Digest)
 }
 
 /// The header in a leaf. `None` if the leaf is absent, has no header, or cannot be read.

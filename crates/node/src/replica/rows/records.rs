@@ -85,8 +85,8 @@ impl Shape {
     }
 
     /// The shape to assume for a damaged record that `record` replaces. With it, [`put`] writes the
-    /// row in the tombstone index again, and leaves the leaf to the caller. `known` is the readable
-    /// part of the damaged record.
+    /// row in the tombstone index again, and the caller must write the leaf afterwards. `known` is
+    /// the readable part of the damaged record.
     pub(crate) fn of_damaged(known: &Record, record: &Record) -> Shape {
         let after = Shape::of(record);
         Shape {

@@ -99,8 +99,8 @@ impl<W> Replica<W> {
         Ok(made.into_iter().map(|(change, _)| change).collect())
     }
 
-    /// Like [`Replica::changes`], from the header of the write's only record. `None` if the write is
-    /// refused, or keeps the old value. Then no dot was created, and the record must decide.
+    /// Like [`Replica::changes`], from the header of the write's only record. `None` if the write
+    /// is refused, or keeps the old value. Then no dot was created, and the record must decide.
     pub(super) fn change_of_header(
         &mut self,
         write: &VnodeWrite,
@@ -334,7 +334,8 @@ impl<W> Replica<W> {
 }
 
 /// Whether to admit a key to the dot cache: it has tombstones or items with which its next dot
-/// range can coalesce, and these are many or wait for their purge. A fallback lacks the full record, so it admits every key.
+/// range can coalesce, and these are many or wait for their purge. A fallback lacks the full
+/// record, so it admits every key.
 ///
 /// Other keys stay out of the dot cache, so that they evict no busy key. Their ranges would also
 /// span a long time, and each hole of a clock in that time would leave a residual tombstone.

@@ -84,7 +84,13 @@ impl<W> Replica<W> {
         let (mut changes, mut refused) = (Uncommitted::default(), None);
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
             let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
-            match self.load_and_merge(at, incoming, source, &mut changes) {
+            let merged = match self.header_to_merge(merge, incoming) {
+                Some(header) => self.already_removed(at, incoming).and_then(|removed| {
+                    self.merge_record(at, header, &removed, incoming, source, &mut changes)
+                }),
+                None => self.load_and_merge(at, incoming, source, &mut changes),
+            };
+            match merged {
                 Ok(merged) if merged.awaits_check => {
                     refused = Some(Refusal::Recovering(
                         "the value may have been deleted before, and the replicas are checking that"
@@ -150,15 +156,7 @@ impl<W> Replica<W> {
         source: Source,
         changes: &mut Uncommitted,
     ) -> Result<Merged, Refusal> {
-        // Only a write stores all its tombstones, so only a write is sure to replace the value.
-        let is_write = matches!(source, Source::Write { .. });
-        let record = match is_write
-            .then(|| self.header_to_merge(at, incoming))
-            .flatten()
-        {
-            Some(header) => header,
-            None => self.load_record(at.vnode, at.bucket, at.key)?,
-        };
+        let record = self.load_record(at.vnode, at.bucket, at.key)?;
         let removed = self.already_removed(at, incoming)?;
         self.merge_record(at, record, &removed, incoming, source, changes)
     }
@@ -176,9 +174,7 @@ impl<W> Replica<W> {
     ) -> Result<Merged, Refusal> {
         let (id, bucket, key) = (at.vnode, at.bucket, at.key);
         let row = Bytes::from(at.row());
-        if !incoming.tombstones().is_empty() {
-            self.removal_arrived(&row);
-        }
+        self.note_removals(&row, incoming);
         let before = Shape::of(&record);
         if !already_removed.is_empty() {
             let mut tombstones = record.tombstones().clone();
@@ -223,7 +219,7 @@ impl<W> Replica<W> {
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
         let changed = !already_removed.is_empty() || !is_same;
-        let has_missed_writes = record.is_self_contained() && has_unseen_end(&record, seen);
+        let has_missed_writes = incoming.is_self_contained() && has_unseen_end(incoming, seen);
         let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
         if source == Source::DryRun {
             return Ok(Merged {
@@ -250,7 +246,7 @@ impl<W> Replica<W> {
         );
         self.queue_check(id, bucket, key, &change.already_seen);
         if has_missed_writes {
-            self.note_holes(id, record.tombstones());
+            self.note_holes(id, incoming.tombstones());
         }
         Ok(Merged {
             record,

@@ -9,7 +9,7 @@
 
 use quorate_causal::{DotView as _, Record};
 use quorate_crdt::sole_value;
-use quorate_protocol::{Merge, VnodeId};
+use quorate_protocol::Merge;
 use quorate_storage::Shortcut;
 
 use crate::replica::Replica;
@@ -20,6 +20,9 @@ use crate::replica::write::change::KeyPlan;
 
 /// An overwrite also carries more tombstones if its value is this many times larger than they are.
 const VALUE_RATIO_MIN: usize = 16;
+
+/// The limit for these, in bytes. Merkle leaves and the tokens of sessions contain them, too.
+const BESIDE_LARGE_VALUE_BYTES_MAX: usize = 1024;
 
 impl<W> Replica<W> {
     /// The self-contained record that a change leaves of `own`. `None` unless the change is a plain
@@ -37,8 +40,9 @@ impl<W> Replica<W> {
         }
         let mut tombstones = own.tombstones().clone();
         tombstones.join(change.tombstones());
-        let bytes_max =
-            (value.payload.len() / VALUE_RATIO_MIN).max(self.carried_tombstone_bytes_max);
+        let bytes_max = (value.payload.len() / VALUE_RATIO_MIN)
+            .min(BESIDE_LARGE_VALUE_BYTES_MAX)
+            .max(self.carried_tombstone_bytes_max);
         let is_small = tombstones.encode().len() <= bytes_max;
         is_small
             .then(|| Record::from_parts(change.live().to_vec(), tombstones).into_self_contained())
@@ -57,36 +61,31 @@ impl<W> Replica<W> {
         leaves::header(self.storage(), Leaf::of(at))
     }
 
-    /// The header into which another replica's write may be merged. `None` if the merge needs the
-    /// record.
-    pub(super) fn header_to_merge(&self, at: KeyRef<'_>, incoming: &Record) -> Option<Record> {
-        if !self.is_new_overwrite(at.vnode, incoming) {
-            return None;
-        }
+    /// The header into which another replica's write may be merged. `incoming` is one of its
+    /// changes. `None` if the merge needs the record.
+    pub(super) fn header_to_merge(&self, merge: &Merge, incoming: &Record) -> Option<Record> {
+        let at = self.overwritten_key(merge, incoming)?;
         leaves::header(self.storage(), Leaf::of(at)).filter(|header| incoming.replaces(header))
     }
 
     /// The leaf to prefetch for a merge, if its header is probably enough.
     pub(crate) fn shortcut_to_merge(&self, merge: &Merge) -> Option<Shortcut> {
-        let [change] = &merge.changes[..] else {
-            return None;
-        };
-        let incoming = Record::decode(&change.record).ok()?;
-        let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
-        let tries_header = merge.hint_for.is_none() && self.is_new_overwrite(at.vnode, &incoming);
-        tries_header.then(|| leaves::shortcut(at))
+        let incoming = Record::decode(&merge.changes.first()?.record).ok()?;
+        self.overwritten_key(merge, &incoming).map(leaves::shortcut)
     }
 
-    /// Whether a record replaces others by a large value, and this vnode will accept all of it. The
-    /// vnode keeps its old value if it rejects the new one.
-    fn is_new_overwrite(&self, vnode: VnodeId, incoming: &Record) -> bool {
-        let Some(dots) = self.dots(vnode) else {
-            return false;
+    /// The only key of a merge, if `incoming` replaces others by a large value, and this vnode will
+    /// accept all of it. A vnode keeps its old value if it rejects the new one.
+    fn overwritten_key<'a>(&self, merge: &'a Merge, incoming: &Record) -> Option<KeyRef<'a>> {
+        let ([change], None) = (&merge.changes[..], merge.hint_for) else {
+            return None;
         };
-        let mut new = incoming.live().iter().map(|value| value.range.dot);
-        sole_value(incoming).is_some_and(|value| value.payload.len() >= self.header_value_bytes_min)
+        let (value, seen) = (sole_value(incoming)?, self.dots(merge.vnode)?.seen());
+        let mut dots = incoming.live().iter().map(|one| one.range.dot);
+        let is_accepted = value.payload.len() >= self.header_value_bytes_min
             && !incoming.tombstones().is_empty()
-            && self.peer_seen(vnode).is_none()
-            && new.all(|dot| !dots.seen().contains(dot))
+            && self.peer_seen(merge.vnode).is_none()
+            && dots.all(|dot| !seen.contains(dot));
+        is_accepted.then(|| KeyRef::new(merge.vnode, change.bucket, &change.key))
     }
 }
