@@ -11,8 +11,8 @@
 //! counts from the time when a request was due.
 //!
 //! The program first writes the keys for the gets or overwrites. Then it prints the CPU time per
-//! request in microseconds, of all these processes together, and the median and the 99th percentile
-//! of the latency in milliseconds.
+//! request in microseconds, of all these processes together, the median and the 99th percentile of
+//! the latency in milliseconds, and the requests per second.
 
 use std::cell::RefCell;
 use std::error::Error;
@@ -125,7 +125,8 @@ async fn main() -> Result<()> {
             latency.as_secs_f64() * 1e3
         };
         let cost = used.as_secs_f64() * 1e6 / latencies.len() as f64;
-        println!("{cost:.1} {:.3} {:.3}", ms(50), ms(99));
+        let per_second = latencies.len() as f64 / seconds.as_secs_f64();
+        println!("{cost:.1} {:.3} {:.3} {per_second:.0}", ms(50), ms(99));
         Result::Ok(())
     };
     tokio::select! {
