@@ -6,39 +6,41 @@ use crate::world::{REPLICAS, World};
 
 impl World {
     /// A read hears these replicas, and sends a repair to `target`, which is one of them. The
-    /// repair is the merge of the other replicas' whole records. It leaves out the target's own
-    /// tombstones, because the target may lose the only copy of the value that came with them.
+    /// repair has the values and tombstones that the target lacks. A value of a self-contained
+    /// reply comes with all tombstones of that reply. This is `Record::repair_of` in the product.
     ///
     /// Returns whether the read sends a repair. It does so only if the replicas are intact and show
     /// different values, and if the target lacks something.
     #[must_use]
     pub fn read(&mut self, target: usize, heard: Peers, rules: Rules) -> bool {
-        let theirs = self.replicas[target].record;
-        let (mut others, mut differs) = (Account::default(), false);
+        let mut replies = Vec::with_capacity(REPLICAS);
         for at in (0..REPLICAS).filter(|r| heard & 1 << r != 0) {
-            let replica = &self.replicas[at];
-            if !replica.intact() {
+            if !self.replicas[at].intact() {
                 return false;
             }
-            if at != target {
-                differs |= replica.record.live != theirs.live;
-                others = others.merged(replica.record, rules);
+            // A replica replies only when the record is on its disk (decision 7).
+            if !rules.has(Defect::RepliesBeforeSync) {
+                self.sync(at);
             }
+            replies.push(self.replicas[at].record);
         }
-        let merged = others.merged(theirs, rules);
+        let stale = self.replicas[target].record;
+        let merge = |all: Account, reply: &Account| all.merged(*reply, rules);
+        let merged = replies.iter().fold(Account::default(), merge);
         let missing = Account::new(
-            merged.live & !theirs.live,
-            merged.tombstones & !theirs.tombstones,
+            merged.live & !stale.live,
+            merged.tombstones & !stale.tombstones,
         );
-        if !differs || missing == Account::default() {
+        if replies.iter().all(|reply| reply.live == stale.live) || missing == Account::default() {
             return false;
         }
         let repair = if rules.has(Defect::RepairSendsDifference) {
             missing
         } else if rules.has(Defect::RepairEchoesTombstones) {
-            merged
+            Account::new(missing.live, merged.tombstones)
         } else {
-            others
+            let is_needed = |r: &&Account| r.is_self_contained && r.live & missing.live != 0;
+            replies.iter().filter(is_needed).fold(missing, merge)
         };
         self.repair = Some((target as u8, repair));
         self.repairs += 1;

@@ -80,13 +80,15 @@ pub enum Defect {
     RestoresValueAlone,
     /// A read repair sends only the values and tombstones that the target lacked during the read.
     RepairSendsDifference,
-    /// A read repair also contains the target's own reply, with its tombstones.
+    /// A read repair sends all tombstones of all replies, including the target's own.
     RepairEchoesTombstones,
+    /// A replica replies to a read before the record is on disk.
+    RepliesBeforeSync,
 }
 
 impl Defect {
     /// All defects.
-    pub const ALL: [Defect; 37] = [
+    pub const ALL: [Defect; 38] = [
         Defect::NoFilter,
         Defect::PurgeAtMajority,
         Defect::ConfirmBeforeSync,
@@ -124,6 +126,7 @@ impl Defect {
         Defect::RestoresValueAlone,
         Defect::RepairSendsDifference,
         Defect::RepairEchoesTombstones,
+        Defect::RepliesBeforeSync,
     ];
 }
 

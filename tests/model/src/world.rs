@@ -324,7 +324,7 @@ impl World {
     }
 
     /// Marks the state of this replica as synced.
-    fn sync(&mut self, at: usize) {
+    pub(crate) fn sync(&mut self, at: usize) {
         self.synced = self.synced.filter(|(r, _)| usize::from(*r) != at);
     }
 

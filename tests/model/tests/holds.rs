@@ -166,9 +166,10 @@ fn self_contained_records() {
         ..bounds(2, 2, &faults)
     };
     holds("small or large tombstones, one fault", large, 58_987);
-    let repair = Bounds {
+    let repair = |fault| Bounds {
         repairs: 1,
-        ..bounds(2, 2, &[Fault::RecordLoss])
+        ..bounds(2, 2, &[fault])
     };
-    holds("a read repair and a loss", repair, 137_095);
+    holds("a repair and a loss", repair(Fault::RecordLoss), 134_545);
+    holds("a repair and a rollback", repair(Fault::Rollback), 197_063);
 }

@@ -45,9 +45,10 @@ const ALL_INTERLEAVED: Interleaved = Interleaved {
 };
 
 /// The explorations of these defects have one read repair.
-const READ_REPAIR_DEFECTS: [Defect; 2] = [
+const READ_REPAIR_DEFECTS: [Defect; 3] = [
     Defect::RepairSendsDifference,
     Defect::RepairEchoesTombstones,
+    Defect::RepliesBeforeSync,
 ];
 
 /// The bounds within which the lack of a rule causes a violation: the maximum numbers of writes and
@@ -131,8 +132,9 @@ fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
         Defect::MergeKeepsFlag => (Within(3, 3, &[], AT_ONCE, 0), unknown, 4),
         Defect::FiltersTombstonesOfValue => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 4),
         Defect::RestoresValueAlone => (Within(2, 2, &[RecordLoss], AT_ONCE, 0), unknown, 5),
-        Defect::RepairSendsDifference => (Within(3, 2, &[Crash], AT_ONCE, 0), unknown, 7),
+        Defect::RepairSendsDifference => (Within(3, 2, &[RecordLoss], AT_ONCE, 0), unknown, 6),
         Defect::RepairEchoesTombstones => (Within(3, 3, &[RecordLoss], AT_ONCE, 0), lost, 7),
+        Defect::RepliesBeforeSync => (Within(3, 3, &[Crash], AT_ONCE, 0), StrictRead, 8),
         Defect::RoundOutlivesCollector
         | Defect::RecoveringConfirms
         | Defect::WritesPassRecovery
