@@ -26,7 +26,7 @@ use bytes::Bytes;
 use crate::batch::remove_range;
 use crate::{
     Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Level, OpKind, Priority,
-    RowRange, Storage, StorageError, Ticket, Visitor, Wanted,
+    Row, RowRange, Storage, StorageError, Ticket, Visitor, Wanted,
 };
 use cache::Cache;
 
@@ -109,6 +109,17 @@ struct State {
     cache: Option<RefCell<Cache>>,
     /// See [`MemoryDisk::mutate_commits`].
     mutation: Option<fn(&mut Batch)>,
+    /// See [`MemoryDisk::take_accesses`].
+    accesses: RefCell<Option<Vec<(Access, Row)>>>,
+}
+
+/// What was done with a row.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// A lookup has asked for the row, which need not exist. Or a scan has visited it.
+    Read,
+    /// A commit has stored or deleted the row.
+    Write,
 }
 
 /// Injected read failures. Each entry that is read counts as one read.
@@ -123,6 +134,12 @@ struct FailingReads {
 impl State {
     fn cache(&self) -> Option<RefMut<'_, Cache>> {
         self.cache.as_ref().map(RefCell::borrow_mut)
+    }
+
+    fn log(&self, access: Access, family: Family, key: &[u8]) {
+        if let Some(accesses) = &mut *self.accesses.borrow_mut() {
+            accesses.push((access, (family, key.to_vec())));
+        }
     }
 
     /// Counts a read, and fails if a failure was injected for it.
@@ -297,6 +314,12 @@ impl MemoryDisk {
     /// visits together.
     pub fn read_bytes(&self) -> u64 {
         self.state.borrow().read_bytes.get()
+    }
+
+    /// The rows that were read or written since the last call. The first call starts the log.
+    pub fn take_accesses(&self) -> Vec<(Access, Row)> {
+        let log = self.state.borrow().accesses.replace(Some(Vec::new()));
+        log.unwrap_or_default()
     }
 
     /// From now on, each delete leaves a marker, as it does in RocksDB until a compaction. The keys
@@ -525,6 +548,7 @@ impl Storage for MemoryStorage {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let state = self.state();
         state.count_read(family)?;
+        state.log(Access::Read, family, key);
         let entry = state.visible.family(family).get_key_value(key);
         if let Some(mut cache) = state.cache()
             && (entry.is_some() || !matches!(family, Family::Meta | Family::Purged))
@@ -580,6 +604,7 @@ impl Storage for MemoryStorage {
                 error
             })?;
             last = key;
+            state.log(Access::Read, family, key);
             if let Some(mut cache) = state.cache() {
                 cache.next(family, key, &value, &mut cold_bytes);
             }
@@ -628,6 +653,9 @@ impl Storage for MemoryStorage {
             state.sync_requested = state.last;
         }
         state.committed_bytes += batch.size_bytes() as u64;
+        for op in batch.ops() {
+            state.log(Access::Write, op.family, &op.key);
+        }
         if let Some(markers) = &mut state.markers {
             for op in batch.ops().filter(|op| op.kind == OpKind::Delete) {
                 markers[op.family as usize].insert(op.key.clone());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_storage::rocks::{Durability, OpenError, Readable, Rocks, RocksOptions};
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Priority, Storage,
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Priority, Shortcut, Storage,
     StorageError, Wanted,
 };
 use tempfile::tempdir;
@@ -328,6 +328,39 @@ fn an_empty_row_needs_a_prefetch_only_while_it_is_cold() {
         assert!(ticket.is_some(), "{key} is cold");
         prefetched.recv_timeout(TIMEOUT).unwrap();
         assert!(prefetch(&rocks, key).is_none(), "{key} is cached");
+    }
+}
+
+#[test]
+fn a_prefetch_skips_other_rows_only_if_its_shortcut_suffices() {
+    let dir = tempdir().unwrap();
+    let (mut rocks, events) = open(dir.path(), Durability::Os);
+    put(&mut rocks, "enough", "yes", DurabilityLevel::Written);
+    put(&mut rocks, "few", "no", DurabilityLevel::Written);
+    // This value puts the last row into another block.
+    put(&mut rocks, "gap", noise(8_000), DurabilityLevel::Written);
+    let last = put(&mut rocks, "other", "v", DurabilityLevel::Synced);
+    synced(&mut rocks, &events, last).unwrap();
+    rocks.close().unwrap();
+
+    for first in ["enough", "few", "absent"] {
+        let (mut rocks, _events) = open(dir.path(), Durability::Os);
+        let (tell, prefetched) = channel();
+        rocks.enable_prefetch(Box::new(move || _ = tell.send(())));
+        let other = || (Family::Records, b"other".to_vec());
+        let either = || {
+            let shortcut = Shortcut {
+                row: (Family::Records, first.into()),
+                suffices: |value| value == b"yes",
+            };
+            let wanted = Wanted::Either(shortcut, vec![other()]);
+            rocks.prefetch(vec![wanted], Priority::Request)
+        };
+        let ticket = either().expect("the rows are cold");
+        prefetched.recv_timeout(TIMEOUT).unwrap();
+        assert!(ticket.is_done() && either().is_none(), "{first}");
+        let ticket = rocks.prefetch(vec![Wanted::Row(other())], Priority::Request);
+        assert_eq!(ticket.is_some(), first == "enough", "{first}");
     }
 }
 
