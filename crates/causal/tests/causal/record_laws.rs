@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_causal::{Actor, Context, Dot, DotRange, Expiry, Record, Sibling};
+use quorate_causal::{
+    Actor, Context, DecodeError, Dot, DotCache, DotRange, DotSet, Expiry, Record, Sibling,
+};
 
 const REPLICAS: usize = 4;
 
@@ -22,6 +24,8 @@ const REPLICAS: usize = 4;
 enum Step {
     /// A client puts at a replica, with a context that was read earlier or without one.
     Put { replica: usize, context: usize },
+    /// A client replaces all values of a replica. The write is self-contained.
+    Overwrite { replica: usize },
     /// A client deletes the values in a context that was read earlier.
     Delete { replica: usize, context: usize },
     /// The replica generates this many dots for other keys.
@@ -55,6 +59,7 @@ fn step() -> impl Strategy<Value = Step> {
     let any = || any::<usize>();
     prop_oneof![
         6 => (replica(), any()).prop_map(|(replica, context)| Step::Put { replica, context }),
+        5 => replica().prop_map(|replica| Step::Overwrite { replica }),
         2 => (replica(), any()).prop_map(|(replica, context)| Step::Delete { replica, context }),
         3 => (replica(), 1..4u64).prop_map(|(replica, count)| Step::OtherKeys { replica, count }),
         5 => (replica(), prop_oneof![Just(0xffu8), proptest::num::u8::ANY])
@@ -211,9 +216,23 @@ impl World {
         self.writes.push(delta);
     }
 
+    /// The write carries all tombstones of the replica.
+    fn overwrite(&mut self, replica: usize) {
+        let own = &self.replicas[replica].account;
+        let mut after = own.clone();
+        self.contexts.push((own.record.context(), own.live()));
+        self.write(replica, self.contexts.len() - 1, true);
+        let write = self.writes.last_mut().expect("it was just added");
+        after.merge(write);
+        write.record = after.record.into_self_contained();
+        write.removed = after.removed;
+        self.replicas[replica].account.merge(write);
+    }
+
     fn play(&mut self, step: &Step) {
         match *step {
             Step::Put { replica, context } => self.write(replica, context, true),
+            Step::Overwrite { replica } => self.overwrite(replica),
             Step::Delete { replica, context } => self.write(replica, context, false),
             Step::OtherKeys { replica, count } => self.replicas[replica].last_counter += count,
             Step::Read { replica, shown } => {
@@ -271,6 +290,10 @@ impl World {
     /// Checks one record against its model.
     fn check(&self, account: &Account) {
         let record = &account.record;
+        assert!(
+            !record.is_self_contained() || self.writes.iter().any(|write| write.record == *record),
+            "a self-contained record is the record of one write"
+        );
         let live: Vec<Dot> = record.live().iter().map(|s| s.range.dot).collect();
         assert_eq!(
             live,
@@ -332,6 +355,11 @@ fn join(a: &Record, b: &Record) -> Record {
     let mut joined = a.clone();
     joined.merge(b);
     joined
+}
+
+/// A copy that is not self-contained.
+fn plain(record: &Record) -> Record {
+    Record::from_parts(record.live().to_vec(), record.tombstones().clone())
 }
 
 /// A history that was played, and checked against the model after each step.
@@ -401,8 +429,28 @@ proptest! {
             for b in &world.replicas {
                 let b = &b.account.record;
                 let missing = a.missing_in(b);
-                prop_assert_eq!(join(b, &missing), join(b, a));
+                prop_assert_eq!(plain(&join(b, &missing)), plain(&join(b, a)));
                 prop_assert!(missing.missing_in(&join(a, b)).is_empty());
+            }
+        }
+    }
+
+    /// The target may lose its record before the repair arrives.
+    #[test]
+    fn a_repair_brings_a_self_contained_value_with_all_its_tombstones(steps in history()) {
+        let world = played(&steps);
+        let records: Vec<&Record> = world.replicas.iter().map(|s| &s.account.record).collect();
+        for replies in records.windows(2).chain(records.windows(3)) {
+            let merged = replies.iter().fold(Record::new(), |all, one| join(&all, one));
+            for stale in replies {
+                let repair = merged.repair_of(stale, replies.iter().copied());
+                prop_assert_eq!(plain(&join(stale, &repair)), plain(&merged));
+                prop_assert_eq!(repair.is_empty(), merged.missing_in(stale).is_empty());
+                for reply in replies.iter().filter(|reply| reply.is_self_contained()) {
+                    if repair.find(reply.live()[0].range.dot).is_some() {
+                        prop_assert!(repair.tombstones().covers(reply.tombstones()));
+                    }
+                }
             }
         }
     }
@@ -459,4 +507,45 @@ proptest! {
             prop_assert!(intervals.len() <= 1 + forgot, "{} has {:?}", actor, intervals);
         }
     }
+}
+
+fn sibling(range: DotRange) -> Sibling {
+    Sibling {
+        range,
+        payload: Bytes::from_static(b"v"),
+        expiry: Expiry::default(),
+    }
+}
+
+#[test]
+fn the_flag_is_rejected_without_values_or_without_tombstones() {
+    let range = Replica::new(Actor(1)).next_dot();
+    let value = Record::from_parts(vec![sibling(range)], DotSet::new());
+    let tombstone = Record::of_write(&value.context(), None);
+    for record in [value, tombstone] {
+        let mut bytes = record.encode().to_vec();
+        assert!(!record.into_self_contained().is_self_contained());
+        bytes[0] |= 0x80;
+        let decoded = Record::decode(&bytes.into());
+        assert!(matches!(decoded, Err(DecodeError::NotCanonical(_))));
+    }
+}
+
+/// Nothing is purged, as when a replica is down. Other keys use the counters in between, and each
+/// restart brings a new actor and an empty dot cache.
+#[test]
+fn a_million_overwrites_leave_one_tombstone_interval_for_each_restart() {
+    let mut record = Record::new();
+    for actor in (1..=10).map(Actor) {
+        let mut cache = DotCache::new(1 << 10);
+        for counter in (1..=100_000).map(|i| 3 * i) {
+            let dot = Dot { actor, counter };
+            let value = sibling(cache.range(b"key", dot));
+            cache.insert(b"key", dot);
+            record.merge(&Record::of_write(&record.context(), Some(value)));
+        }
+    }
+    assert_eq!(record.live().len(), 1);
+    assert_eq!(record.tombstones().interval_count(), 10);
+    assert!(record.encode().len() < 300);
 }

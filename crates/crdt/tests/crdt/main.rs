@@ -2,6 +2,7 @@
 
 mod common;
 mod encoding;
+mod headers;
 mod json;
 mod laws;
 mod model;
