@@ -17,6 +17,8 @@ pub enum Focus {
     LateMerges,
     /// Only one replica knows that an expiry time was extended (rule R16).
     MissedExtensions,
+    /// Replicas miss overwrites and siblings, and get later writes to the same key (rule R14).
+    MissedOverwrites,
     /// A read finds a hint whose value was replaced and purged (rule R9).
     StaleHints,
     /// A node that was declared dead does not hear of it, and goes on coordinating (rule R4).
@@ -44,6 +46,10 @@ impl Focus {
             },
             Focus::MissedExtensions => Faults {
                 merge_loss: 0.7,
+                ..Faults::none()
+            },
+            Focus::MissedOverwrites => Faults {
+                merge_loss: 0.5,
                 ..Faults::none()
             },
             Focus::StaleHints => Faults {
@@ -91,6 +97,13 @@ impl Focus {
                 expires: 1.0,
                 ..plain(100, 400, 50)
             },
+            Focus::MissedOverwrites => Mix {
+                clients: 8,
+                blind_puts: 0.7,
+                keeps: 0.4,
+                deletes: 0.1,
+                ..plain(6, 400, 200)
+            },
             Focus::StaleHints => Mix {
                 lopsided: true,
                 primaries: 0.5,
@@ -112,7 +125,7 @@ impl Focus {
     pub(crate) fn delays_anti_entropy(self) -> bool {
         matches!(
             self,
-            Focus::LateMerges | Focus::MissedExtensions | Focus::Zombies
+            Focus::LateMerges | Focus::MissedExtensions | Focus::MissedOverwrites | Focus::Zombies
         )
     }
 }

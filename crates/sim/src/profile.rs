@@ -170,7 +170,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 21] = [
+    pub const ALL: [Profile; 22] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -189,6 +189,7 @@ impl Profile {
         Profile::focused(Focus::Rollbacks),
         Profile::focused(Focus::LateMerges),
         Profile::focused(Focus::MissedExtensions),
+        Profile::focused(Focus::MissedOverwrites),
         Profile::focused(Focus::StaleHints),
         Profile::focused(Focus::Zombies),
         Profile::focused(Focus::WrongRegion),
@@ -207,6 +208,10 @@ impl Profile {
             Focus::LostRecords => Profile {
                 name: "lost-records",
                 losses: true,
+                ..small
+            },
+            Focus::MissedOverwrites => Profile {
+                name: "missed-overwrites",
                 ..small
             },
             Focus::StaleHints => Profile {
@@ -380,8 +385,20 @@ pub enum Mutant {
     LosePages,
     /// The range of a dot covers earlier dots of its key, as with a stale dot cache.
     WidenDotRanges,
-    /// A lazy purge deletes the index row of a key although it has unconfirmed tombstones.
+    /// A replica purges all tombstones of a key, and not only the confirmed ones (against rule
+    /// R15).
     PurgeUnconfirmed,
+    /// A self-contained write carries only the tombstones of the values that it replaces (against
+    /// rule R14).
+    CarryLastTombstone,
+    /// A record counts as self-contained although it has further tombstones, which the write of its
+    /// value has not carried (against rule R14).
+    MarkAllSelfContained,
+    /// A put that keeps a sibling carries all tombstones of its key. So a replica gets a tombstone
+    /// without the value that replaced the removed one (against rule R14).
+    CarryBesideSiblings,
+    /// A leaf keeps a header although its record has gained a sibling.
+    KeepStaleHeader,
     /// Nodes have no admission control.
     AdmitAll,
     /// An overloaded node defers no background work.
@@ -411,6 +428,9 @@ impl Mutant {
             Mutant::ForgetCommits | Mutant::RestoreAll => Profile::focused(Focus::Rollbacks),
             Mutant::AdoptWithoutTombstones => Profile::focused(Focus::LateMerges),
             Mutant::ConfirmExpiry => Profile::focused(Focus::MissedExtensions),
+            Mutant::CarryLastTombstone
+            | Mutant::MarkAllSelfContained
+            | Mutant::CarryBesideSiblings => Profile::focused(Focus::MissedOverwrites),
             Mutant::HideRemovals => Profile::focused(Focus::StaleHints),
             Mutant::TakeOldWrites | Mutant::ServeOldReads => Profile::focused(Focus::Zombies),
             Mutant::OverwriteCorrupt => Profile::LOSSES,

@@ -74,6 +74,10 @@ fn seeds_with_faults_hold() {
         "ValuePruned",
         "cold rows",
         "hanging disk",
+        "header",
+        "self-contained record",
+        "sole value that awaits a purge",
+        "corrupt entry of a tree",
         Symptom::Slow.text(),
         Symptom::Flapping.text(),
         Symptom::SyncsHang.text(),
@@ -269,6 +273,10 @@ test_mutants! {
         LosePages
         WidenDotRanges
         PurgeUnconfirmed
+        CarryLastTombstone
+        MarkAllSelfContained
+        CarryBesideSiblings
+        KeepStaleHeader
         TrustOldSums
         DeleteWholePartition
         LoseOtherLeaves

@@ -185,6 +185,13 @@ impl World {
                     "nothing to lose"
                 }
             }
+            Accident::RecordLoss if self.rng.random_bool(0.1) => {
+                if self.lose_entry(victim) {
+                    "lost entry of a tree"
+                } else {
+                    "nothing to lose"
+                }
+            }
             Accident::Corruption if self.rng.random_bool(0.3) => {
                 if self.corrupt_clock(victim) {
                     self.plan(while_us, Happening::Start(victim));
@@ -339,6 +346,14 @@ impl World {
         let entries = disk.keys(Family::Trees);
         let entry = entries.choose(&mut self.rng);
         entry.is_some_and(|entry| disk.corrupt(Family::Trees, entry))
+    }
+
+    /// Deletes an entry of a Merkle tree, but not its record. Returns whether there was an entry.
+    fn lose_entry(&mut self, victim: usize) -> bool {
+        let disk = &self.slots[victim].disk;
+        let entries = disk.keys(Family::Trees);
+        let entry = entries.choose(&mut self.rng);
+        entry.is_some_and(|entry| disk.lose(Family::Trees, entry))
     }
 
     /// Sometimes corrupts a hint, until the faults end. The node must hand over all others, and

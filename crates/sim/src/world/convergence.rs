@@ -34,6 +34,7 @@ impl World {
         self.converge();
         // Compare the replicas before any read has repaired them.
         self.compare_registers();
+        self.check_overwrites_at_rest();
         self.check_no_maintenance_is_left();
         self.check_counts();
         self.check_corruption_was_injected();
@@ -314,16 +315,23 @@ impl World {
 
     /// The differences between the replicas of all keys. There are none after convergence.
     pub(super) fn all_differences(&self) -> Vec<String> {
+        let keys = self.keys_with_replicas().into_iter();
+        keys.flat_map(|(bucket, key, replicas)| self.differences(&bucket, &key, replicas))
+            .collect()
+    }
+
+    /// The bucket, the key and the replicas of each key of all workloads.
+    pub(super) fn keys_with_replicas(&self) -> Vec<(String, String, Vec<usize>)> {
         let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
         let mut buckets: Vec<BucketEntry> =
             nodes.flat_map(|node| node.inspect().buckets()).collect();
         buckets.sort();
         let keys = self.workloads.iter().flat_map(|workload| workload.keys());
-        let differences = keys.flat_map(|(bucket, key)| {
+        let keys = keys.map(|(bucket, key)| {
             let replicas = self.replicas_in_bucket(&buckets, &bucket, &key);
-            self.differences(&bucket, &key, replicas)
+            (bucket, key, replicas)
         });
-        differences.collect()
+        keys.collect()
     }
 
     /// Describes everything that is wrong with a key's records on its replicas. The replicas must

@@ -13,6 +13,7 @@ pub(crate) mod growth;
 mod mutants;
 mod nodes;
 mod notify;
+mod overwrites;
 mod regions;
 mod requests;
 mod restarts;
@@ -772,7 +773,10 @@ impl World {
             Happening::Readable(node) => self.slots[node].reads_fail = 0.0,
             Happening::Drained(stop) => self.stop_if_drained(stop),
             Happening::Restart => self.restart_next(),
-            Happening::AskStatus => self.ask_status(),
+            Happening::AskStatus => {
+                self.check_overwrites();
+                self.ask_status();
+            }
             Happening::HostStats => self.send_host_stats_to_all(),
             Happening::SetClock(node) => self.set_jump(node, 0),
         }

@@ -2,10 +2,12 @@
 //! messages and disks, but not the code of the nodes.
 
 use quorate_causal::Sibling;
+use quorate_crdt::{header_of, sole_value};
 use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge};
 use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _};
 
 use super::checks::value_ids;
+use super::overwrites::{DIGEST_BYTES, record_row_of};
 use super::*;
 
 /// The end of the storage key of an actor's first page in a clock. Later pages have their first
@@ -18,13 +20,18 @@ fn is_put(key: &KeyWrite) -> bool {
     matches!(key.action, Action::Put(_))
 }
 
-/// Changes the live values and the tombstones of each record in a merge.
+/// Changes the live values and the tombstones of each record in a merge. A record stays
+/// self-contained if its tombstones stay the same.
 fn edit_records(merge: &mut Merge, edit: impl Fn(&mut Vec<Sibling>, &mut DotSet)) {
     for change in &mut merge.changes {
         if let Ok(record) = Record::decode(&change.record) {
             let (mut live, mut tombstones) = (record.live().to_vec(), record.tombstones().clone());
             edit(&mut live, &mut tombstones);
-            change.record = Record::from_parts(live, tombstones).encode();
+            let mut edited = Record::from_parts(live, tombstones);
+            if record.is_self_contained() && edited.tombstones() == record.tombstones() {
+                edited = edited.into_self_contained();
+            }
+            change.record = edited.encode();
         }
     }
 }
@@ -89,6 +96,48 @@ fn keep_dropped_leaves(batch: &mut Batch) {
     }
 }
 
+/// The rows that a batch puts into this family, with their values.
+fn puts_in(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
+    let puts = batch.ops().filter_map(|op| match &op.kind {
+        OpKind::Put(value) if op.family == family => Some((op.key.clone(), value.clone())),
+        _ => None,
+    });
+    puts.collect()
+}
+
+/// The record that a batch leaves in this row, if it writes one.
+fn record_in(batch: &Batch, row: &[u8]) -> Option<Record> {
+    let covering = batch.ops().filter(|op| op.covers(Family::Records, row));
+    match &covering.last()?.kind {
+        OpKind::Put(value) => Record::decode(value).ok(),
+        _ => None,
+    }
+}
+
+fn mark_all_self_contained(batch: &mut Batch) {
+    for (row, _) in puts_in(batch, Family::Records) {
+        if let Some(record) = record_in(batch, &row).filter(|one| sole_value(one).is_some()) {
+            batch.put(Family::Records, row, record.into_self_contained().encode());
+        }
+    }
+}
+
+/// Gives the leaf of a record with siblings the header of its first value. The digest is correct.
+fn keep_stale_header(batch: &mut Batch) {
+    for (row, leaf) in puts_in(batch, Family::Trees) {
+        if let Some(record) = record_in(batch, &record_row_of(&row))
+            && let [first, _, ..] = record.live()
+            && sole_value(&record).is_none()
+        {
+            let before = Record::from_parts(vec![first.clone()], record.tombstones().clone());
+            if let Some(header) = header_of(&before.into_self_contained()) {
+                let stale = [&leaf[..DIGEST_BYTES], &header.encode()].concat();
+                batch.put(Family::Trees, row, stale);
+            }
+        }
+    }
+}
+
 impl World {
     /// Applies the defects that concern the disk of a node that is about to start.
     pub(super) fn mutate_disk(&mut self, i: usize) {
@@ -103,6 +152,8 @@ impl World {
             Some(Mutant::DeleteWholePartition) => slot.disk.mutate_commits(delete_whole_partition),
             Some(Mutant::LoseOtherLeaves) => slot.disk.mutate_commits(lose_other_leaves),
             Some(Mutant::KeepDroppedLeaves) => slot.disk.mutate_commits(keep_dropped_leaves),
+            Some(Mutant::MarkAllSelfContained) => slot.disk.mutate_commits(mark_all_self_contained),
+            Some(Mutant::KeepStaleHeader) => slot.disk.mutate_commits(keep_stale_header),
             Some(Mutant::TrustOldSums) => {
                 let mut storage = slot.disk.open();
                 if slot.first_sums.is_empty() {
@@ -176,6 +227,50 @@ impl World {
             }
             (_, answer) => answer,
         }
+    }
+
+    /// Applies the defects that concern a merge, at the moment when a node sends it.
+    pub(super) fn mutate_sent(&self, from: usize, message: &mut Message) {
+        let (Some(mutant), Message::Replica(_, _, ReplicaRequest::Merge(merge))) =
+            (self.profile.mutant, message)
+        else {
+            return;
+        };
+        for change in &mut merge.changes {
+            let Ok(sent) = Record::decode(&change.record) else {
+                continue;
+            };
+            let tombstones = match mutant {
+                Mutant::CarryLastTombstone => self.own_tombstones(&sent),
+                Mutant::CarryBesideSiblings => self.all_tombstones(from, &change.key, &sent),
+                _ => return,
+            };
+            if let Some(tombstones) = tombstones {
+                let record = Record::from_parts(sent.live().to_vec(), tombstones);
+                change.record = record.into_self_contained().encode();
+            }
+        }
+    }
+
+    /// The tombstones of the values that the put of a self-contained record has replaced itself.
+    fn own_tombstones(&self, sent: &Record) -> Option<DotSet> {
+        let value = sole_value(sent).filter(|_| sent.is_self_contained())?;
+        let id = value_ids([&value.payload]).pop()?;
+        let under_way = self.clients.iter().filter_map(|one| one.busy.as_ref());
+        let put = under_way.chain(&self.history).find(|op| op.id == id)?;
+        let seen = put.seen.as_ref().filter(|_| !put.reads_first())?;
+        let replaced = self.payloads.iter().filter(|(dot, payload)| {
+            sent.tombstones().contains(**dot)
+                && value_ids([*payload]).iter().any(|id| seen.contains(id))
+        });
+        Some(replaced.map(|(dot, _)| *dot).collect())
+    }
+
+    /// All tombstones that a node has for a key, if it has a sibling of the value that it sends.
+    fn all_tombstones(&self, i: usize, key: &[u8], sent: &Record) -> Option<DotSet> {
+        let (value, own) = (sole_value(sent)?, self.stored_by(i, key)?);
+        let has_sibling = own.find(value.range.dot).is_some() && sole_value(&own).is_none();
+        has_sibling.then(|| own.tombstones().clone())
     }
 
     /// Applies the defects that concern messages between nodes. Returns `None` if the message is
@@ -278,8 +373,7 @@ impl World {
             (Mutant::PurgeUnconfirmed, ReplicaRequest::Maintenance(asked)) => {
                 if let MaintenanceRequest::PurgeTombstones(asked) = &mut **asked {
                     for entry in asked.keys.iter_mut().filter(|entry| !entry.expired) {
-                        let stored = self.stored_by(to, &entry.key);
-                        if let Some(record) = stored.filter(|record| !record.live().is_empty()) {
+                        if let Some(record) = self.stored_by(to, &entry.key) {
                             entry.dots = record.tombstones().encode();
                         }
                     }
@@ -344,7 +438,7 @@ impl World {
         }
     }
 
-    /// The record of a key that a node has just before it gets this write.
+    /// The record of a key that a node has now.
     fn stored_by(&self, i: usize, key: &[u8]) -> Option<Record> {
         let key = std::str::from_utf8(key).ok()?;
         let stored = self.slots[i].node.as_ref()?.inspect().stored(BUCKET, key)?;

@@ -88,8 +88,7 @@ impl World {
                 clock_page_bytes: 4,
                 // On half of the nodes, the active keys do not fit into the cache.
                 dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],
-                // The tombstones of one actor take about 20 bytes.
-                carried_tombstone_bytes_max: [48, 128][variant / 4 % 2],
+                carried_tombstone_bytes_max: self.carried_tombstone_bytes_max(variant),
                 // The values are short. Some nodes write no headers.
                 header_value_bytes_min: [1, 1, 256][variant % 3],
                 slice_pause: Duration::from_micros(500),
@@ -143,6 +142,19 @@ impl World {
             config.limits = Limits::default();
         }
         config
+    }
+
+    /// The limit for the tombstones that the overwrites of a node carry. With 0, garbage collection
+    /// purges the tombstones of all replaced values. In some seeds, all nodes have this limit.
+    fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
+        // Late merges are dangerous mostly for tombstones that do not travel with their values.
+        let has_late_merges = self.profile.focus == Some(Focus::LateMerges);
+        let one_seed_in = if has_late_merges { 2 } else { 8 };
+        if self.slots[0].seed[2].is_multiple_of(one_seed_in) {
+            return 0;
+        }
+        // The tombstones of one actor take about 20 bytes.
+        [0, 48, 128, 128][variant / 4 % 4]
     }
 
     pub(super) fn input(&mut self, i: usize, input: Input) {
@@ -204,7 +216,10 @@ impl World {
 
     pub(super) fn output(&mut self, i: usize, output: Output) {
         match output {
-            Output::Send(to, message) => self.send(i, to.0 as usize, message),
+            Output::Send(to, mut message) => {
+                self.mutate_sent(i, &mut message);
+                self.send(i, to.0 as usize, message);
+            }
             Output::Answer(Caller(caller), answer) => {
                 if let Some(capacity) = self.capacities.get_mut(i) {
                     capacity.finish(self.now, Caller(caller), Some(&answer));
