@@ -50,7 +50,7 @@ fn a_leaving_node_dies_during_the_layout_change() {
 /// the old layout, with its dead replica, has retired.
 #[test]
 fn new_replicas_lose_state_during_a_handover_beside_a_dead_node() {
-    let mut c = Cluster::with_room(3, 2, calm());
+    let mut c = Cluster::with_room(3, 2, purging_overwrites(calm()));
     let (dead, leaver, new) = (0, 1, [2, 3, 4]);
     add(&mut c, leaver, KEY, "old");
     c.store(leaver, put(KEY, "new").with(w(3)));

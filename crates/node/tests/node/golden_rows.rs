@@ -1,13 +1,14 @@
 //! The encoding of rows. Until the first release, it may change only together with [`FORMAT`].
 //!
 //! A short scenario fills every column family, with values of every kind. It does not write the
-//! rows of layout changes, bucket drops and repairs, or residual tombstones. The rows also depend
-//! on random numbers and on the number of commits. So other changes of the node can change them.
+//! rows of layout changes, bucket drops and repairs. The rows also depend on random numbers and on
+//! the number of commits. So other changes of the node can change them.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
+use quorate_causal::Digest;
 use quorate_crdt::Operation;
 use quorate_protocol::{Answer, BucketAction, BucketKind, FORMAT, Lifetime};
 use quorate_storage::Family;
@@ -49,17 +50,29 @@ fn scenario() -> Cluster {
     }
     c.store(0, lasting(put("expiring", "v"), Lifetime::Ms(ms(HOUR))));
 
-    // Garbage collection leaves a purge marker for an overwritten key.
-    for value in ["the old value", "the new value"] {
-        c.store(0, put("purged", value).with(w(3)));
+    // An overwrite leaves a self-contained record. The leaf of a large value has a header.
+    for (key, value) in [("small", "v".to_owned()), ("large", "v".repeat(300))] {
+        for _ in 0..2 {
+            c.store(0, put(key, &value).with(w(3)));
+        }
+        assert!(c.record(c.primaries(key)[0], key).is_self_contained());
     }
+    let at = c.primaries("large")[0];
+    let row = c.row(at, Family::Trees, "large");
+    let leaf = c.nodes[at].storage().get(Family::Trees, &row).unwrap();
+    assert!(leaf.unwrap().len() > size_of::<Digest>());
+
+    // The purge of a dot that no replica has seen leaves a residual tombstone.
+    let unseen = record_with(&[], &[foreign(1), foreign(2)]);
+    c.store_record_on(c.primaries("residual"), "residual", &unseen);
     c.run_for(30 * SECOND);
 
-    // An overwrite without one of the primaries leaves a tombstone and a hint.
+    // Writes without one of the primaries leave hints, and a row in the tombstone index.
     let [first, _, last] = c.primaries(KEY);
     c.store(first, put(KEY, "old").with(w(3)));
     c.disconnect(last);
     c.store(first, put(KEY, "new").with(w(3)));
+    c.store(first, put(KEY, "sibling").keeping_all().with(w(3)));
 
     // A planned stop stores the sums of the Merkle trees.
     c.stop_and_start(first);

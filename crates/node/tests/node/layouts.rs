@@ -390,7 +390,7 @@ fn a_coordinator_that_leaves_during_a_write_returns_the_value() {
 #[test]
 fn a_waiting_write_restores_no_old_value_on_a_joining_node() {
     for is_corrupt in [false, true] {
-        let mut c = Cluster::with_room(3, 1, with_gc());
+        let mut c = Cluster::with_room(3, 1, purging_overwrites(with_gc()));
         c.ask_within(2, 120_000, put(KEY, "old").with(w(3).pw(Quorum::All)));
         let is_held = |e: &Envelope| {
             let is_reply = matches!(e.message, Message::Reply(_, ReplicaReply::Merged { .. }));

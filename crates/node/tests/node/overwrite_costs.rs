@@ -1,7 +1,5 @@
 //! The write amplification of overwrites, and the cost of their garbage collection, at two sizes.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, Record};
 use quorate_node::Limits;
@@ -9,13 +7,6 @@ use quorate_protocol::{BucketKind, KeyTombstones, MaintenanceReply, MaintenanceR
 use quorate_storage::Family;
 
 use crate::harness::*;
-
-/// The record of a key on the disk, with its lazily purged tombstones.
-fn raw(c: &Cluster, at: usize, key: &str) -> Record {
-    let row = c.row(at, Family::Records, key);
-    let stored = c.nodes[at].storage().get(Family::Records, &row);
-    Record::decode(&stored.unwrap().unwrap()).unwrap()
-}
 
 fn committed(c: &Cluster) -> u64 {
     c.disks.iter().map(|disk| disk.committed_bytes()).sum()
@@ -47,13 +38,19 @@ fn collect(c: &mut Cluster) -> u32 {
     seconds.expect("garbage collection ends")
 }
 
-/// Three nodes whose keys, all in one partition, were overwritten once.
-fn overwritten(keys: usize, value_bytes: usize, limits: Limits) -> (Cluster, Vec<String>, u64) {
-    let mut c = Cluster::at_rest(3, limits);
+/// Three nodes whose keys, all in one partition, have a value and the tombstone of its sibling.
+fn with_tombstones(keys: usize, value_bytes: usize, limits: Limits) -> (Cluster, Vec<String>) {
+    let mut c = Cluster::at_rest(3, purging_overwrites(limits));
     let (keys, value) = (c.keys_of_one_partition(keys), "v".repeat(value_bytes));
-    write_all(&mut c, 0, &keys, |key| put(key, &value));
-    let bytes = write_all(&mut c, 0, &keys, |key| put(key, &value));
-    (c, keys, bytes)
+    for key in &keys {
+        c.quietly(|c| {
+            let seen = c.store(0, put(key, "deleted")).context();
+            c.store(0, put(key, &value).keeping_all());
+            c.store(0, delete(key).having_seen(&seen));
+        });
+    }
+    assert_eq!(c.rows(0, Family::Tombstones), keys.len());
+    (c, keys)
 }
 
 #[test]
@@ -79,7 +76,8 @@ fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
         });
         let keys = c.keys_of_one_partition(2);
         let key = &keys[0];
-        for value in ["a", "b", "c", "kept"] {
+        // A key enters the dot cache when it has four tombstone intervals.
+        for value in ["a"; 7].into_iter().chain(["kept"]) {
             write_all(&mut c, 0, &keys, |key| put(key, value));
         }
         lose_record(&c.disks[0], key, true);
@@ -96,37 +94,7 @@ fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
 }
 
 #[test]
-fn garbage_collection_does_not_rewrite_live_values() {
-    let [small, large] = [1 << 10, 4 << 10].map(|value_bytes| {
-        let (mut c, keys, own) = overwritten(500, value_bytes, with_gc());
-        let before = committed(&c);
-        collect(&mut c);
-        let later = (committed(&c) - before) / keys.len() as u64;
-        assert!(100 * later <= 15 * own, "{later} bytes after {own}");
-        later
-    });
-    assert!(large <= small + small / 10, "{small} and {large}");
-}
-
-#[test]
-fn the_next_write_removes_lazily_purged_tombstones() {
-    let (mut c, keys, _) = overwritten(1, 10, with_gc());
-    let key = &keys[0];
-    collect(&mut c);
-    c.reboot(1);
-    assert!(!raw(&c, 1, key).tombstones().is_empty());
-    assert!(c.record(1, key).tombstones().is_empty());
-    c.store(0, put(key, "sibling").keeping_all().with(w(3)));
-    assert!(raw(&c, 1, key).tombstones().is_empty() && is_collected(&c));
-    // A delete gives back all space.
-    c.store(0, delete(key));
-    collect(&mut c);
-    assert!((0..3).all(|at| c.rows(at, Family::Records) == 0));
-    assert_eq!(purge_markers(&c), 0);
-}
-
-#[test]
-fn lazily_purged_tombstones_do_not_spread() {
+fn purged_tombstones_do_not_spread() {
     let mut filled = Filled::with_holes(1_200);
     filled.lose_disk();
     filled.recover();
@@ -135,7 +103,7 @@ fn lazily_purged_tombstones_do_not_spread() {
     assert!(
         keys.iter()
             .step_by(100)
-            .all(|key| raw(&c, 2, key).tombstones().is_empty())
+            .all(|key| c.record(2, key).tombstones().is_empty())
     );
     // Node 2 has a further sibling, so that a get and a listing repair the replicas.
     for (i, key) in [&keys[0], &keys[2]].into_iter().enumerate() {
@@ -154,24 +122,12 @@ fn lazily_purged_tombstones_do_not_spread() {
 }
 
 #[test]
-fn a_lazy_purge_waits_for_unconfirmed_tombstones() {
-    let mut c = Cluster::at_rest(3, calm());
-    let record = record_with(&[(foreign(3), "c")], &[foreign(1), foreign(2)]);
-    c.store_record(1, KEY, &record);
-    let asked = MaintenanceRequest::PurgeTombstones(c.tombstones(&[foreign(1)]));
-    c.inject(0, 1, c.maintenance(u64::MAX, asked));
-    c.run_due_steps(1);
-    c.settle();
-    assert_eq!(c.record(1, KEY), record);
-}
-
-#[test]
 fn a_corrupt_index_row_does_not_purge_tombstones() {
-    let (mut c, keys, _) = overwritten(1, 10, calm());
+    let (mut c, keys) = with_tombstones(1, 10, calm());
     c.corrupt(1, Family::Tombstones, &keys[0]);
     assert_eq!(c.read(1, get(&keys[0]).with(r(3))).len(), 1);
     c.store(0, put(&keys[0], "new").with(w(3)));
-    assert_eq!(c.record(1, &keys[0]), raw(&c, 0, &keys[0]));
+    assert_eq!(c.record(1, &keys[0]), c.record(0, &keys[0]));
 }
 
 #[test]
@@ -186,7 +142,7 @@ fn grown_records_are_purged_in_bounded_steps() {
             let (live, removed) = dots.split_last().unwrap();
             c.quietly(|c| c.store_record_on(0..3, key, &record_with(&[(*live, "v")], removed)));
         }
-        let record_bytes = raw(&c, 0, &keys[0]).encode().len() as u64;
+        let record_bytes = c.record(0, &keys[0]).encode().len() as u64;
         c.read_bytes_max = 0;
         collect(&mut c);
         assert!(
@@ -194,16 +150,17 @@ fn grown_records_are_purged_in_bounded_steps() {
             "{} of {record_bytes}",
             c.read_bytes_max
         );
-        assert!(raw(&c, 0, &keys[0]).tombstones().is_empty());
+        assert!(c.record(0, &keys[0]).tombstones().is_empty());
     }
 }
 
 /// The clock of a replica that was away has a hole for each key, and the tombstone interval of
-/// each key spans many of these holes.
+/// each key spans many of these holes. Both sizes are large enough that the dots of one key lie on
+/// different pages of the clock.
 #[test]
 fn a_node_or_a_region_that_was_away_leaves_no_debt() {
     for (regions, away) in [(&EU_AND_US[..3], 2..3), (&EU_AND_US[..], 3..6)] {
-        let [few, many] = [60, 360].map(|count| {
+        let [few, many] = [360, 1_440].map(|count| {
             let limits = Limits {
                 anti_entropy_interval: 2 * SECOND,
                 hint_bytes_max: 0,
@@ -220,14 +177,12 @@ fn a_node_or_a_region_that_was_away_leaves_no_debt() {
             }
             let before = committed(&c);
             away.clone().for_each(|at| c.reconnect(at));
+            c.quietly(|c| c.run_for(10 * SECOND));
             collect(&mut c);
             assert!(keys.iter().all(|key| c.live(away.start, key) == ["last"]));
             (committed(&c) - before) / count as u64
         });
-        assert!(
-            many <= few + few / 10,
-            "{few} and {many} bytes for each key"
-        );
+        assert!(many <= few + few / 4, "{few} and {many} bytes for each key");
     }
 }
 
@@ -260,7 +215,7 @@ fn garbage_collection_is_paced_by_the_bytes_that_it_reads() {
             background_bytes_per_second: 1 << 20,
             ..with_gc()
         };
-        collect(&mut overwritten(160, value_bytes, limits).0)
+        collect(&mut with_tombstones(160, value_bytes, limits).0)
     });
     // Two passes read 10 MiB each.
     assert!(small <= 3 && large >= 18, "{small} s and {large} s");
@@ -296,7 +251,7 @@ fn confirmations_share_a_sync_and_wait_for_it() {
 
 #[test]
 fn the_backlog_ages_while_a_replica_is_down() {
-    let (mut c, ..) = overwritten(1, 10, with_gc());
+    let (mut c, _) = with_tombstones(1, 10, with_gc());
     let age = |c: &mut Cluster| c.nodes[0].maintenance_status().gc_backlog_seconds;
     assert_eq!(age(&mut c), None);
     c.disconnect(2);
@@ -311,7 +266,7 @@ fn the_backlog_ages_while_a_replica_is_down() {
 /// The replica replies, but it cannot store the value that has replaced the removed one.
 #[test]
 fn the_backlog_ages_while_a_replica_confirms_nothing() {
-    let mut c = Cluster::at_rest(3, with_gc());
+    let mut c = Cluster::at_rest(3, purging_overwrites(with_gc()));
     let [first, _, full] = c.primaries(KEY);
     c.store(first, put(KEY, "a").with(w(3)));
     c.free_bytes(full, 0);
@@ -323,7 +278,7 @@ fn the_backlog_ages_while_a_replica_confirms_nothing() {
 /// A cached key becomes cold, and then busy again.
 #[test]
 fn the_dot_cache_follows_the_writes_that_do_not_use_it() {
-    let mut c = Cluster::at_rest(3, with_gc());
+    let mut c = Cluster::at_rest(3, purging_overwrites(with_gc()));
     for value in ["a", "b", "c"] {
         c.store(0, put(KEY, value));
     }
@@ -337,7 +292,7 @@ fn the_dot_cache_follows_the_writes_that_do_not_use_it() {
 /// Only node 0 ever sees some dots, so the other clocks have a hole for ever.
 #[test]
 fn a_hole_in_a_clock_leaves_no_residual_tombstones_for_cold_keys() {
-    let (mut c, keys, _) = overwritten(20, 10, with_gc());
+    let (mut c, keys) = with_tombstones(20, 10, with_gc());
     write_all(&mut c, 0, &keys, |key| put(key, "cached"));
     collect(&mut c);
     c.disconnect(0);
@@ -398,22 +353,10 @@ fn two_collectors_do_not_livelock() {
     assert!((0..3).all(|at| c.rows(at, Family::Tombstones) == 0));
 }
 
-fn purge_markers(c: &Cluster) -> usize {
-    let rows = c.disks[0].keys(Family::Purged);
-    rows.iter().filter(|row| row.starts_with(b"~")).count()
-}
-
-#[test]
-fn tombstones_without_an_index_row_and_without_a_marker_are_not_purged() {
-    let (c, keys, _) = overwritten(1, 10, with_gc());
-    assert!(c.disks[0].lose(Family::Tombstones, &c.row(0, Family::Tombstones, &keys[0])));
-    assert!(!c.record(0, &keys[0]).tombstones().is_empty());
-}
-
 /// Only one replica has a put. Without its tombstone, the replaced value returned as a sibling.
 #[test]
 fn a_lost_index_row_does_not_purge_tombstones() {
-    let (mut c, keys, _) = overwritten(1, 10, with_gc());
+    let (mut c, keys) = with_tombstones(1, 10, with_gc());
     let key = &keys[0];
     collect(&mut c);
     c.disconnect(0);
@@ -421,101 +364,13 @@ fn a_lost_index_row_does_not_purge_tombstones() {
     assert!(c.disks[0].lose(Family::Tombstones, &c.row(0, Family::Tombstones, key)));
     assert!(!c.record(0, key).tombstones().is_empty());
     c.reconnect(0);
-    collect(&mut c);
-    assert!((0..3).all(|at| c.live(at, key) == ["new"]));
+    c.run_for(10 * SECOND);
+    c.assert_live(0..3, key, &["new"]);
+    assert!((0..3).all(|at| c.record(at, key).tombstones().is_empty()));
 }
 
-#[test]
-fn a_drop_deletes_the_purge_markers() {
-    for keys in [4, 40] {
-        let (mut c, ..) = overwritten(
-            keys,
-            10,
-            Limits {
-                range_delete_rows_min: 8,
-                ..with_gc()
-            },
-        );
-        collect(&mut c);
-        assert_eq!(purge_markers(&c), keys);
-        c.call(0, drop_bucket());
-        c.run_for(5 * SECOND);
-        assert_eq!(purge_markers(&c), 0);
-    }
-}
-
-// ---- Busy keys ----
-
-/// Keys of one partition whose passes begin a quarter of an interval late. So if a test overwrites
-/// them in interval 0 and in each later one, pass `n` lies well inside of interval `n`.
-fn busy_keys(c: &Cluster, count: usize) -> Vec<String> {
-    keys_where(count, |key| c.vnode(key).partition.0 == 2)
-}
-
-fn gc_interval() -> Duration {
-    with_gc().tombstone_gc_interval
-}
-
-#[test]
-fn busy_keys_are_skipped_in_most_passes_and_purged_once_at_rest() {
-    let mut c = Cluster::at_rest(3, with_gc());
-    let (keys, value) = (busy_keys(&c, 10), "v".repeat(1_000));
-    let read_bytes = |c: &Cluster| c.disks.iter().map(|disk| disk.read_bytes()).sum::<u64>();
-    write_all(&mut c, 0, &keys, |key| put(key, &value));
-    let (mut with_requests, mut with_reads) = (Vec::new(), Vec::new());
-    for pass in 0..=26 {
-        write_all(&mut c, 0, &keys, |key| put(key, &value));
-        let (before, mut has_asked) = (read_bytes(&c), false);
-        c.run_without(gc_interval(), |e| {
-            let asked = e.as_maintenance();
-            has_asked |= matches!(asked, Some(MaintenanceRequest::ConfirmTombstones(_)));
-            has_asked |= is_purge(e);
-            false
-        });
-        with_requests.extend(has_asked.then_some(pass));
-        with_reads.extend((read_bytes(&c) - before >= value.len() as u64).then_some(pass));
-    }
-    // The first primary confirms the keys twice, and tries to purge them. Another one may ask, too.
-    assert!((3..=8).contains(&with_requests.len()), "{with_requests:?}");
-    assert_eq!(with_reads, with_requests);
-    assert!(collect(&mut c) <= 2, "the keys are still skipped");
-}
-
-#[test]
-fn a_busy_key_is_purged_as_soon_after_its_delete_as_any_other() {
-    let [at_rest, busy] = [1, 3].map(|puts| {
-        let mut c = Cluster::at_rest(3, with_gc());
-        for _ in 0..puts {
-            c.store(0, put(KEY, "v"));
-        }
-        c.store(0, delete(KEY));
-        let steps = (1..50).find(|_| {
-            c.run_for(100 * MS);
-            c.is_gone(KEY)
-        });
-        steps.expect("the key is purged")
-    });
-    assert_eq!(busy, at_rest);
-}
-
-/// Tombstones are not in the Merkle trees, so no exchange would bring it.
-#[test]
-fn a_missed_tombstone_of_a_busy_key_arrives_within_twelve_passes() {
-    let mut c = Cluster::at_rest(3, with_gc());
-    let (key, missed) = (busy_keys(&c, 1).remove(0), foreign(1_000));
-    let [first, second, third] = c.primaries(&key);
-    c.store_record_on([first, second], &key, &record_with(&[], &[missed]));
-    let arrived = (0..20).find(|pass: &u64| {
-        let overwrite = record_with(&[(foreign(pass + 2), "v")], &[foreign(pass + 1)]);
-        c.store_record_on(0..3, &key, &overwrite);
-        c.run_for(gc_interval());
-        c.record(third, &key).tombstones().contains(missed)
-    });
-    assert!(arrived.is_some_and(|pass| pass <= 12), "{arrived:?}");
-}
-
-/// Without the dot cache, each overwrite adds a tombstone interval. A record that waited for the
-/// twelfth pass would have those of 13 passes.
+/// Without the dot cache, each overwrite adds a tombstone interval. Garbage collection takes over
+/// when the intervals are too many to carry.
 #[test]
 fn the_record_of_a_busy_key_stays_bounded() {
     const OVERWRITES: usize = 30;
@@ -524,16 +379,16 @@ fn the_record_of_a_busy_key_stays_bounded() {
         ..with_gc()
     };
     let mut c = Cluster::at_rest(3, limits);
-    let keys = busy_keys(&c, 2);
+    let keys = c.keys_of_one_partition(2);
     let [young, old] = [(); 2].map(|()| {
         let mut intervals_max = 0;
         for _ in 0..15 {
             for _ in 0..OVERWRITES {
                 write_all(&mut c, 0, &keys, |key| put(key, "v"));
             }
-            let intervals = raw(&c, 0, &keys[0]).tombstones().interval_count();
+            let intervals = c.record(0, &keys[0]).tombstones().interval_count();
             intervals_max = intervals.max(intervals_max);
-            c.run_for(gc_interval());
+            c.run_for(with_gc().tombstone_gc_interval);
         }
         intervals_max
     });

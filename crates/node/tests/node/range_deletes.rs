@@ -60,7 +60,7 @@ fn run_to_the_middle(c: &mut Cluster) {
 
 #[test]
 fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
-    let mut c = Cluster::with_room(3, 0, scrubbing(limits()));
+    let mut c = Cluster::with_room(3, 0, purging_overwrites(scrubbing(limits())));
     c.set_clocks(0);
     fill_other(&mut c, 3);
     // The other bucket gets expiry times, and both get unconfirmed tombstones.

@@ -170,7 +170,7 @@ fn a_session_shows_no_values_from_before_a_drop() {
 /// one that does not respond.
 #[test]
 fn a_majority_confirms_a_delete_whose_tombstone_was_purged() {
-    let mut c = Cluster::at_rest(3, with_gc());
+    let mut c = Cluster::at_rest(3, purging_overwrites(with_gc()));
     c.run_for(2 * SECOND);
     let mut session = Session::default();
     c.store(0, put("k", "v").with(w(3)));

@@ -288,7 +288,7 @@ fn a_purged_tombstone_range_affects_only_its_own_key() {
 fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
     let limits = Limits {
         anti_entropy_interval: SECOND,
-        ..with_gc()
+        ..purging_overwrites(with_gc())
     };
     let (mut c, p, f) = with_roles(Cluster::at_rest(4, limits));
     c.store(p[0], put(KEY, "0").with(w(3)));

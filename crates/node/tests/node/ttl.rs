@@ -140,7 +140,7 @@ fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
     );
     c.sync(0);
     c.replicate(0, 1);
-    let is_late = |e: &Envelope| e.goes(0, 2) && is_merge(e);
+    let is_late = |e: &Envelope| e.to == 2 && is_merge(e);
     c.pass_on_clocks(TTL + SKEW);
     c.run_without(2 * SECOND, is_late);
     assert_eq!(c.record(0, "k").live().len(), 1, "n2 has not confirmed");

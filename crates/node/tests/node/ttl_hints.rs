@@ -81,6 +81,8 @@ fn a_coordinating_fallback_removes_expired_values() {
     }
 
     p.iter().for_each(|node| c.reconnect(*node));
+    c.run_a_while();
+    // The sweep begins when the driver reports the time.
     c.pass_on_clocks(SKEW);
     c.run_for(10 * SECOND);
     assert_eq!(c.all_hints(), 0);

@@ -173,7 +173,7 @@ fn a_restored_replica_checks_no_condition_against_a_deleted_value() {
 /// neither this value nor the one that it has replaced.
 #[test]
 fn a_restored_replica_sends_no_tombstone_of_an_unconfirmed_value() {
-    let mut c = Cluster::expiring(3, BucketKind::Register);
+    let mut c = Cluster::expiring_with(3, BucketKind::Register, purging_overwrites(with_gc()));
     let at = restore_between(&mut c, put(KEY, "first"), put(KEY, "second"));
     let unconfirmed = record_with(&[(foreign(2), "unconfirmed")], &[foreign(1)]);
     c.store_record(at, KEY, &unconfirmed);

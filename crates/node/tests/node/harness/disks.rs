@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_node::{HostStats, Input};
-use quorate_storage::memory::MemoryDisk;
+use quorate_storage::memory::{Access, MemoryDisk};
 use quorate_storage::{CommitEvent, Family};
 
 use super::setup::new_disk;
@@ -130,6 +130,23 @@ impl Cluster {
         self.disks[at].crash(0);
         self.disks[at] = copy;
         self.start(at);
+    }
+
+    // ---- Accesses ----
+
+    /// What all nodes do with the rows of a key during `work`.
+    pub(crate) fn accesses(
+        &mut self,
+        key: &str,
+        work: impl FnOnce(&mut Self),
+    ) -> Vec<(Access, Family)> {
+        for disk in &self.disks {
+            disk.take_accesses();
+        }
+        work(self);
+        let all = self.disks.iter().flat_map(MemoryDisk::take_accesses);
+        let of_key = all.filter(|(_, (_, row))| row.ends_with(key.as_bytes()));
+        of_key.map(|(access, row)| (access, row.0)).collect()
     }
 
     // ---- Cold rows ----

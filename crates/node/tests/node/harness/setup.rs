@@ -38,6 +38,14 @@ pub(crate) fn with_gc() -> Limits {
     }
 }
 
+/// These limits, but no overwrite of a small value is self-contained. So its tombstones are purged.
+pub(crate) fn purging_overwrites(limits: Limits) -> Limits {
+    Limits {
+        carried_tombstone_bytes_max: 0,
+        ..limits
+    }
+}
+
 /// These limits, with a scrub every four seconds.
 pub(crate) fn scrubbing(limits: Limits) -> Limits {
     Limits {

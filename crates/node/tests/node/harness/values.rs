@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_crdt::redis::{KeyCommand, Reply};
 use quorate_crdt::{Bound, Operation, Value};
-use quorate_protocol::{Action, Answer, Change, KeyAnswer, KeyContent, Lifetime, Options, Request};
+use quorate_protocol::{
+    Action, Answer, BucketKind, Change, KeyAnswer, KeyContent, Lifetime, Options, Request,
+};
 
 use super::*;
 
@@ -121,6 +123,25 @@ pub(crate) fn run_all(key: &str, lines: &[&str]) -> Request {
     write_key(key, Action::Change(change))
 }
 
+/// The kinds of buckets that have plain overwrites.
+pub(crate) const WHOLE_KINDS: [BucketKind; 3] =
+    [BucketKind::Register, BucketKind::Lww, BucketKind::Redis];
+
+/// A put, or a Redis `SET`.
+pub(crate) fn overwrite(
+    kind: BucketKind,
+    key: &str,
+    value: &str,
+    ttl: Option<Duration>,
+) -> Request {
+    match (kind, ttl) {
+        (BucketKind::Redis, None) => run(key, &format!("SET {value}")),
+        (BucketKind::Redis, Some(ttl)) => run(key, &format!("SET {value} PX {}", ms(ttl))),
+        (_, None) => put(key, value),
+        (_, Some(ttl)) => lasting(put(key, value), Lifetime::Ms(ms(ttl))),
+    }
+}
+
 /// The options of a script's requests during its reservation of a key.
 pub(crate) fn reserving(number: u32) -> Options {
     Options {
@@ -155,6 +176,17 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn expiry(&mut self, at: usize, replicas: u8) -> Option<Option<u64>> {
         expiry_in(&self.call(at, get(KEY).with(r(replicas))))
+    }
+
+    /// A write to a bucket of any kind, which must succeed.
+    #[track_caller]
+    pub(crate) fn write(&mut self, at: usize, request: Request) {
+        let answer = self.call(at, request).of_key();
+        let is_done = matches!(
+            answer,
+            Ok(KeyAnswer::Written { .. } | KeyAnswer::Replies(_))
+        );
+        assert!(is_done, "{answer:?}");
     }
 
     /// Runs a Redis command, and returns its reply.
