@@ -204,7 +204,7 @@ impl<'a> Client<'a> {
             Op::Get => agent.get(url).call(),
             Op::Explain => agent.get(format!("{url}?explain=true")).call(),
             Op::ReadAtRest => agent.get(format!("{url}?r=all&sloppy=false")).call(),
-            Op::Put(value) => agent.put(url).send(value.to_string()),
+            Op::Put(value) => agent.put(url).send(padded(value)),
             Op::Delete => agent.delete(url).call(),
             Op::Add(element) => post(url, json!({"add": [element.to_string()]})),
             Op::Remove(element) => post(url, json!({"remove": [element.to_string()]})),
@@ -260,7 +260,7 @@ impl<'a> Client<'a> {
                     explained.result?;
                     return Ok(node_number(explained.explanation.unwrap().coordinator()));
                 }
-                Op::Put(value) => _ = bucket.put(name, value.to_string()).await?,
+                Op::Put(value) => _ = bucket.put(name, padded(value)).await?,
                 Op::Delete => bucket.delete(name).await?,
                 Op::Add(element) => _ = bucket.set(name).add(element.to_string()).await?,
                 Op::Remove(element) => _ = bucket.set(name).remove(element.to_string()).await?,
@@ -301,7 +301,7 @@ impl<'a> Client<'a> {
         let (name, [from, to]) = (&key.name, key.accounts().map(|key| key.name));
         let commands = match op {
             Op::Get => format!("GET|{name}"),
-            Op::Put(value) => format!("SET|{name}|{value}"),
+            Op::Put(value) => format!("SET|{name}|{}", padded(value)),
             Op::Delete => format!("DEL|{name}"),
             Op::Add(element) => format!("SADD|{name}|{element}"),
             Op::Remove(element) => format!("SREM|{name}|{element}"),
@@ -347,6 +347,12 @@ impl<'a> Client<'a> {
 fn is_error_code(word: &str) -> bool {
     word.strip_prefix('-')
         .is_some_and(|code| code.starts_with(char::is_uppercase))
+}
+
+/// The text of a value. Odd ones are so long that overwrites read the header of their record.
+fn padded(value: i64) -> String {
+    let width = if value % 2 == 0 { 1 } else { 300 };
+    format!("{value:0width$}")
 }
 
 fn number(text: &str) -> i64 {
