@@ -302,7 +302,8 @@ impl World {
         if let Some(check) = &mut self.check
             && usize::from(check.by) == at
         {
-            check.disturbed |= heard != 0;
+            // A record that still has the dot is no removal of it.
+            check.disturbed |= heard != 0 && incoming.live & check.dot == 0;
         }
     }
 
