@@ -119,6 +119,12 @@ fn interleaved_operations() {
     };
     let faults = [Fault::LateHint, Fault::RecordLoss];
     holds("checks interleaved", interleaved(checks, &faults), 138_341);
+    // A record with the missing value and a tombstone may arrive during the check.
+    let overwrite = Bounds {
+        puts: 2,
+        ..interleaved(checks, &[Fault::RecordLoss])
+    };
+    holds("checks interleaved, two puts", overwrite, 461_752);
     let rounds = Interleaved {
         rounds: true,
         ..AT_ONCE

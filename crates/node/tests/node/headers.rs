@@ -168,6 +168,25 @@ fn an_overwrite_of_a_key_without_a_header_has_no_cold_reads() {
     }
 }
 
+/// Only the records of a batch are prefetched, so no replica may read its leaves.
+#[test]
+fn a_batch_of_overwrites_has_no_cold_reads() {
+    let mut c = Cluster::at_rest(3, calm()).grouped();
+    let keys = ["group/1", "group/2"];
+    let overwrites = |letter| batch(&keys.map(|key| put(key, &large(letter)))).with(w(3));
+    c.call(0, overwrites("a"));
+    c.make_cold();
+    c.ask(0, overwrites("b"));
+    c.settle_without(is_merge);
+    let has_both = |e: &Envelope| e.as_merge().is_some_and(|merge| merge.changes.len() == 2);
+    assert_eq!(c.in_flight(has_both), 2);
+    c.settle();
+    assert_eq!(c.cold_reads_max, 0);
+    for key in keys {
+        c.assert_live(0..3, key, &[&large("b")]);
+    }
+}
+
 // ---- The same results as with records ----
 
 #[test]

@@ -3,6 +3,7 @@
 use quorate_node::Limits;
 use quorate_protocol::{Answer, BucketAction, Request};
 use quorate_storage::Family;
+use quorate_storage::memory::Access;
 
 use crate::harness::*;
 
@@ -82,6 +83,34 @@ fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
         assert_eq!(c.nodes[at].inspect().keys_held(), Some(OTHER_KEYS as u64));
     }
     assert_eq!(c.total("CorruptionFound"), 0);
+}
+
+/// A reload of the Merkle sums would read the leaves of the other bucket once more.
+#[test]
+fn a_drop_reads_no_more_leaves_if_they_have_headers() {
+    let [with, without] = [0, usize::MAX].map(|header_value_bytes_min| {
+        let limits = Limits {
+            header_value_bytes_min,
+            ..limits()
+        };
+        let mut c = Cluster::with_room(3, 0, limits);
+        fill_other(&mut c, 3);
+        for key in c.keys_of_one_partition(KEYS / 4) {
+            c.store(0, put(&key, "v"));
+        }
+        let all = c.accesses("", |c| {
+            c.call(0, drop_bucket());
+            c.run_for(10 * SECOND);
+        });
+        for at in 0..3 {
+            assert_eq!(c.rows(at, Family::Trees), OTHER_KEYS);
+            assert_eq!(c.nodes[at].inspect().keys_held(), Some(OTHER_KEYS as u64));
+        }
+        let leaf_read = (Access::Read, Family::Trees);
+        all.iter().filter(|one| **one == leaf_read).count()
+    });
+    assert!(without > 3 * KEYS / 4, "the drop has not scanned the leaves");
+    assert_eq!(with, without);
 }
 
 /// Rule R6. The bucket `other` has a copy on each of the four nodes.

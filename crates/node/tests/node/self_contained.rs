@@ -110,6 +110,41 @@ fn the_size_of_a_record_depends_only_on_the_number_of_restarts() {
     assert!(many <= few + 4 && few < 40 * RESTARTS, "{few} and {many}");
 }
 
+/// Merkle leaves and the tokens of sessions contain the carried tombstones, too.
+#[test]
+fn a_large_value_carries_at_most_one_kib_of_tombstones() {
+    let value = "v".repeat(1 << 20);
+    // Each interval takes two bytes.
+    for (intervals, is_carried) in [(400, true), (600, false)] {
+        let mut c = Cluster::at_rest(3, calm());
+        let removed: Vec<_> = (1..=intervals).map(|i| foreign(2 * i + 1)).collect();
+        c.store_record_on(0..3, KEY, &record_with(&[(foreign(1), "old")], &removed));
+        c.quietly(|c| put_all(c, &[&value]));
+        for at in 0..3 {
+            assert_eq!(c.record(at, KEY).is_self_contained(), is_carried, "n{at}");
+        }
+    }
+}
+
+/// These commands count as removals, which replicate a record whose tombstones need a purge.
+#[test]
+fn a_redis_command_without_an_effect_does_not_replicate_the_string() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    for letter in ["a", "b"] {
+        let set = format!("SET {}", letter.repeat(100_000));
+        c.quietly(|c| c.write(0, run(KEY, &set)));
+        c.run_for(2 * SECOND);
+    }
+    assert_self_contained(&c, &[0, 1, 2], KEY);
+    let has_string = |e: &Envelope| is_merge(e) && e.message.encode().len() > 1_000;
+    for line in ["PERSIST", "GETEX", "GETEX PERSIST"] {
+        let caller = c.ask(0, run(KEY, line));
+        c.settle_without(has_string);
+        assert_eq!(c.in_flight(has_string), 0, "{line}");
+        assert!(c.answer(caller).clone().of_key().is_ok(), "{line}");
+    }
+}
+
 // ---- No removed value returns ----
 
 #[test]
@@ -210,6 +245,26 @@ fn a_repair_is_whole_for_a_replica_that_has_lost_its_record_since() {
         c.settle();
         assert_self_contained(&c, &[0, 1, 2], KEY);
     }
+}
+
+/// Each repair has the tombstone of "p", which is no removal of the missing value (rule R3).
+#[test]
+fn a_further_read_repair_does_not_cancel_a_restore() {
+    let mut c = Cluster::at_rest(3, calm());
+    put_all(&mut c, &["p", "q"]);
+    lose_record(&c.disks[2], KEY, true);
+    let is_vote = |e: &Envelope| e.to == 2 && has_dot_statuses(e);
+    for _ in 0..2 {
+        c.ask(0, get(KEY).with(r(3)));
+        c.run_without(50 * MS, |e| is_vote(e) || is_merge(e));
+        assert_eq!(c.recipients(is_merge), [2]);
+        c.run_without(50 * MS, is_vote);
+        assert_eq!(c.in_flight(is_vote), 2);
+    }
+    assert!(c.live(2, KEY).is_empty());
+    c.settle();
+    assert_eq!(c.live(2, KEY), ["q"]);
+    assert_eq!(c.counted(2, "MissingValueChecked"), 1);
 }
 
 // ---- Garbage collection ----
