@@ -88,7 +88,7 @@ fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
 /// A reload of the Merkle sums would read the leaves of the other bucket once more.
 #[test]
 fn a_drop_reads_no_more_leaves_if_they_have_headers() {
-    let [with, without] = [0, usize::MAX].map(|header_value_bytes_min| {
+    let [with, without] = [256, usize::MAX].map(|header_value_bytes_min| {
         let limits = Limits {
             header_value_bytes_min,
             ..limits()
@@ -96,7 +96,7 @@ fn a_drop_reads_no_more_leaves_if_they_have_headers() {
         let mut c = Cluster::with_room(3, 0, limits);
         fill_other(&mut c, 3);
         for key in c.keys_of_one_partition(KEYS / 4) {
-            c.store(0, put(&key, "v"));
+            c.store(0, put(&key, &"v".repeat(300)));
         }
         let all = c.accesses("", |c| {
             c.call(0, drop_bucket());
@@ -109,7 +109,10 @@ fn a_drop_reads_no_more_leaves_if_they_have_headers() {
         let leaf_read = (Access::Read, Family::Trees);
         all.iter().filter(|one| **one == leaf_read).count()
     });
-    assert!(without > 3 * KEYS / 4, "the drop has not scanned the leaves");
+    assert!(
+        without > 3 * KEYS / 4,
+        "the drop has not scanned the leaves"
+    );
     assert_eq!(with, without);
 }
 
