@@ -8,6 +8,9 @@
 //! - If the record is missing or unreadable, the key is marked as corrupt. The other replicas then
 //!   provide the data for its repair.
 //! - If the leaf does not match the record, or cannot be read, it is written again.
+//!
+//! Then it reads the records once more, and writes the leaves that are missing there. Without its
+//! leaf, a value that only this replica has would never reach the others.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -26,7 +29,7 @@ use crate::context::scheduler::Worker;
 use crate::replica::KeyAt;
 use crate::replica::merkle::sizes::PartitionSize;
 use crate::replica::merkle::sums::LeafChange;
-use crate::replica::rows::disk_order::read_page;
+use crate::replica::rows::disk_order::{RecordPage, read_page};
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::Shape;
 use crate::replica::rows::{KeyRef, prefetch};
@@ -40,6 +43,8 @@ const RECORD_FACTOR: usize = 2;
 const LEAF_BYTES: usize = 64;
 /// The bytes that looking up a record counts for: one block of the disk.
 const LOOKUP_BYTES: usize = 4096;
+/// The most leaves of records that one slice looks up. They are not prefetched.
+const LEAF_LOOKUPS_MAX: usize = 4;
 /// How long the scrub waits while it cannot work.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -66,6 +71,8 @@ struct Pass {
     size: PartitionSize,
     /// Whether some data was unreadable. Then the scrub checks every leaf.
     has_gap: bool,
+    /// The ranges in which the sums differ.
+    differing: Vec<Range>,
 }
 
 #[derive(Debug)]
@@ -80,6 +87,8 @@ enum Step {
         ranges: Vec<Range>,
         from: Option<Vec<u8>>,
     },
+    /// Looks up the leaves of the records in the differing ranges, from this storage key on.
+    LostLeaves { from: Vec<u8> },
 }
 
 /// What a slice has done.
@@ -142,6 +151,7 @@ impl Scrub {
             slice_at: None,
             size: PartitionSize::default(),
             has_gap: false,
+            differing: Vec::new(),
         });
     }
 
@@ -160,11 +170,11 @@ impl Scrub {
                 let bounds = leaves::in_range(vnode, *ranges.last()?);
                 leaves::wanted_with_records(bounds.resumed_at(from.as_deref()), units)
             }
+            Step::LostLeaves { from } => prefetch::page(vnode, from, units / RECORD_FACTOR),
         })
     }
 
-    /// Does one slice. Calls `visit` for each record that it reads in the order of the disk. The
-    /// record may have purged tombstones.
+    /// Does one slice. Calls `visit` for each record that it reads in the order of the disk.
     pub(crate) fn slice(
         &mut self,
         cx: &mut NodeContext,
@@ -188,6 +198,7 @@ impl Scrub {
             Step::Records => pass.add_records(cx, visit),
             Step::Leaves => pass.add_leaves(cx),
             Step::Lookups { .. } => pass.look_up(cx),
+            Step::LostLeaves { .. } => pass.restore_leaves(cx),
         };
         let next = match sliced {
             Sliced::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
@@ -210,14 +221,7 @@ impl Pass {
     ) -> Sliced {
         let vnode = self.vnode;
         let from = cx.replica.scrub_position(vnode).unwrap_or_default();
-        let page = read_page(
-            cx.replica.storage(),
-            vnode.partition,
-            from,
-            cx.config.limits.slice_units / RECORD_FACTOR,
-            |bucket| cx.buckets.set_of(bucket) == Some(vnode.set),
-        );
-        let Ok(page) = page else {
+        let Some(page) = next_page(cx, vnode, from) else {
             return Sliced::Blocked;
         };
         let mut leaves = Vec::with_capacity(page.records.len());
@@ -259,7 +263,10 @@ impl Pass {
             Err(_) => self.has_gap = true,
         }
         let ranges = match cx.replica.scrub_differences(self.vnode) {
-            Some(ranges) if !self.has_gap => ranges,
+            Some(ranges) if !self.has_gap => {
+                self.differing.clone_from(&ranges);
+                ranges
+            }
             _ => vec![Range::ALL],
         };
         if ranges.is_empty() {
@@ -306,10 +313,64 @@ impl Pass {
             _ => {
                 ranges.pop();
                 *from = None;
+                if ranges.is_empty() && !self.differing.is_empty() {
+                    self.step = Step::LostLeaves { from: Vec::new() };
+                }
             }
         }
         Sliced::Read(bytes)
     }
+
+    fn restore_leaves(&mut self, cx: &mut NodeContext) -> Sliced {
+        let vnode = self.vnode;
+        let Step::LostLeaves { from } = &mut self.step else {
+            return Sliced::Finished;
+        };
+        let Some(page) = next_page(cx, vnode, from) else {
+            return Sliced::Blocked;
+        };
+        let mut next = page.next;
+        let is_suspect = |one: &&KeyRecord| {
+            let position = Leaf::of(KeyRef::new(vnode, one.bucket, &one.key)).position;
+            Record::has_values(&one.record)
+                && self.differing.iter().any(|range| range.contains(position))
+        };
+        for (done, one) in page.records.iter().filter(is_suspect).enumerate() {
+            if done == LEAF_LOOKUPS_MAX {
+                next = Some(KeyRef::new(vnode, one.bucket, &one.key).row());
+                break;
+            }
+            // A key that is marked as corrupt gets its leaf with its repair.
+            if cx.replica.is_corrupt(vnode, one.bucket, &one.key) == Ok(false)
+                && let Ok(record) = Record::decode(&one.record)
+                && cx
+                    .replica
+                    .correct_leaf(vnode, one.bucket, &one.key, &record)
+                    .is_err()
+            {
+                return Sliced::Blocked;
+            }
+        }
+        match next {
+            Some(next) => *from = next,
+            None => return Sliced::Finished,
+        }
+        Sliced::Read(page.bytes)
+    }
+}
+
+/// The records of one slice, from the storage key `from` on. `None` if the disk cannot be read now.
+fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage> {
+    let units = cx.config.limits.slice_units / RECORD_FACTOR;
+    let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+    read_page(
+        cx.replica.storage(),
+        vnode.partition,
+        from,
+        units,
+        is_wanted,
+    )
+    .ok()
 }
 
 /// Compares the leaf in this row with its record. Returns the cost in units.

@@ -195,3 +195,13 @@ fn a_temporary_read_error_is_not_corruption() {
     assert_eq!(c.shown(read), ["v"]);
     assert!((0..3).all(|at| c.counted(at, "CorruptionFound") == 0));
 }
+
+/// The trees of the replicas are equal without the leaf, so no exchange finds the value.
+#[test]
+fn the_scrub_restores_the_lost_leaf_of_an_only_copy() {
+    let mut c = Cluster::at_rest(3, scrubbing(calm()));
+    c.store_record(2, KEY, &record_with(&[(foreign(1), "v")], &[]));
+    assert!(c.disks[2].lose(Family::Trees, &c.row(2, Family::Trees, KEY)));
+    c.run_for(7 * SECOND);
+    assert_eq!(c.rows(2, Family::Trees), 1);
+}
