@@ -149,8 +149,8 @@ impl World {
     fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
         // Late merges are dangerous mostly for tombstones that do not travel with their values.
         let has_late_merges = self.profile.focus == Some(Focus::LateMerges);
-        let one_seed_in = if has_late_merges { 2 } else { 8 };
-        if self.slots[0].seed[2].is_multiple_of(one_seed_in) {
+        let seeds_in_eight = if has_late_merges { 6 } else { 1 };
+        if self.slots[0].seed[2] % 8 < seeds_in_eight {
             return 0;
         }
         // The tombstones of one actor take about 20 bytes.
