@@ -1,7 +1,7 @@
 //! Invariant checks of plain overwrites: self-contained records, and the headers in Merkle leaves
 //! (decision 51).
 
-use quorate_causal::{Digest, DotView as _, Sibling};
+use quorate_causal::{Digest, Sibling};
 use quorate_crdt::{header_of, sole_value, without_data};
 use quorate_storage::Storage;
 
@@ -122,7 +122,8 @@ impl World {
                     if !values.any(|value| record.find(value.range.dot).is_some()) {
                         continue;
                     }
-                    let lacking = record.tombstones().uncovered(whole.tombstones());
+                    let mut lacking = whole.tombstones().clone();
+                    lacking.subtract(record.tombstones());
                     if let Some(dot) = self.first_unseen(node, &bucket, &key, &lacking) {
                         self.violations.push(format!(
                             "key {key}: node {i} would accept {dot}, although it has the value of \
