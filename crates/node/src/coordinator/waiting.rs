@@ -6,13 +6,14 @@
 use std::time::Duration;
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Answer, Header, OwnershipId, QuorumTimeout, Refusal, Request, RequestId};
+use quorate_protocol::{
+    Action, Answer, Header, KeyWrite, OwnershipId, QuorumTimeout, Refusal, Request, RequestId,
+};
 
 use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::parked::{Wait, Work};
-use crate::coordinator::write::plan::tries_header;
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::rows::prefetch::hint_rows;
 use crate::replica::rows::{KeyRef, leaves};
@@ -83,6 +84,22 @@ pub(crate) fn wait_for_disk(
         targets.extend(cx.primaries(target.vnode));
         hint_rows(&targets, target.vnode, keys)
     })
+}
+
+/// Whether a write probably needs only the header of its record: it stores a large value, whatever
+/// the key has now. `operations` are its decoded operations.
+pub(crate) fn tries_header(cx: &NodeContext, asked: &KeyWrite, operations: &[Operation]) -> bool {
+    let is_blind_command = |one: &Operation| one.kind_of_command().is_some() && one.is_blind();
+    let bytes = match &asked.action {
+        Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
+        Action::Change(change) if operations.iter().all(is_blind_command) => {
+            change.operations.iter().map(|one| one.len()).sum()
+        }
+        _ => 0,
+    };
+    // A put with an empty context keeps all values.
+    let keeps_values = (asked.context.as_ref()).is_some_and(|context| context.is_empty());
+    bytes >= cx.config.limits.header_value_bytes_min && asked.condition.is_none() && !keeps_values
 }
 
 impl Coordinator {

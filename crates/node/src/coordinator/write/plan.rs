@@ -15,6 +15,7 @@ use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
+use crate::coordinator::waiting::tries_header;
 use crate::coordinator::{Accepted, Coordinator};
 use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
@@ -231,22 +232,6 @@ impl PlannedKey {
             are_equal: false,
         })
     }
-}
-
-/// Whether a write probably needs only the header of its record: it stores a large value, whatever
-/// the key has now. `operations` are its decoded operations.
-pub(crate) fn tries_header(cx: &NodeContext, asked: &KeyWrite, operations: &[Operation]) -> bool {
-    let is_blind_command = |one: &Operation| one.kind_of_command().is_some() && one.is_blind();
-    let bytes = match &asked.action {
-        Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
-        Action::Change(change) if operations.iter().all(is_blind_command) => {
-            change.operations.iter().map(|one| one.len()).sum()
-        }
-        _ => 0,
-    };
-    // A put with an empty context keeps all values.
-    let keeps_values = (asked.context.as_ref()).is_some_and(|context| context.is_empty());
-    bytes >= cx.config.limits.header_value_bytes_min && asked.condition.is_none() && !keeps_values
 }
 
 /// A write that was planned and not sent yet.
