@@ -1,8 +1,9 @@
 //! Schema agreement after a loss of state: a node with an empty or restored directory coordinates
-//! no write until it has compared its bucket table with those of half of the other nodes.
+//! no get or write until it has compared its bucket table with those of half of the other nodes.
 //!
 //! Its table may lack buckets. It would resolve their names to an earlier generation with the
 //! default properties. So it would store writes that no read finds, possibly in the wrong region.
+//! It would also answer a get in a linearizable bucket with "no value" (rule L1).
 //!
 //! The other nodes count whatever their state is, because all nodes of a new cluster are empty. In
 //! a region that is cut off, half of the other nodes of that region are enough.
@@ -47,15 +48,15 @@ impl NodeContext {
         !self.config.maintenance || self.schema_agreement.completed_after_losses == Some(losses)
     }
 
-    /// Refuses to coordinate a write to a bucket whose generation this node may not know. The
+    /// Refuses to coordinate a request in a bucket whose generation this node may not know. The
     /// cluster's own bucket has only one, and operators need it to replace lost nodes.
     pub(crate) fn check_schema_for(&self, bucket: BucketId) -> Result<(), Refusal> {
         if self.has_compared_tables() || is_own_bucket(bucket) {
             return Ok(());
         }
         Err(Refusal::Recovering(format!(
-            "{} has a new or restored directory, and coordinates no writes until it has compared \
-             its bucket table with half of the other nodes",
+            "{} has a new or restored directory, and coordinates no requests until it has \
+             compared its bucket table with half of the other nodes",
             self.name_of(self.config.me)
         )))
     }

@@ -143,10 +143,8 @@ impl Coordinator {
             }
         };
 
+        cx.check_schema_for(target.id)?;
         let is_linearizable = target.policy.is_linearizable();
-        if request.is_write() || is_linearizable {
-            cx.check_schema_for(target.id)?;
-        }
         if is_linearizable {
             cx.check_may_propose(target.vnode)?;
             // For its own client, this node has tried the better replicas already.

@@ -1,4 +1,4 @@
-//! A node with an empty or restored directory compares bucket tables before it coordinates a write.
+//! A node with an empty or restored directory compares bucket tables before it coordinates a key.
 
 use quorate_protocol::{BucketAction, BucketKind, Message, Refusal, ReplicaReply};
 use quorate_storage::memory::MemoryDisk;
@@ -59,6 +59,24 @@ fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
     assert!(c.is_written(caller));
     c.run_for(5 * SECOND);
     assert_eq!(c.read_all(KEY), ["v"]);
+}
+
+/// The node takes the bucket for an ordinary one, and its empty replica would be a read quorum.
+#[test]
+fn l1_a_node_with_an_empty_disk_does_not_answer_that_a_linearizable_key_is_missing() {
+    let c = Cluster::at_rest_in(&["here"; 3], calm());
+    let mut c = c.with_bucket(linearizable(BucketKind::Register));
+    c.call_and_wait(0, put(KEY, "v")).token();
+    let mut c = c.rested();
+    start_empty(&mut c, 2);
+    let refused = c.refused(2, get(KEY).with(alone()));
+    assert_says(&refused, "bucket table");
+
+    c.link(0, 2);
+    c.deliver_all(|e| !is_table(e));
+    c.lose_bucket_tables();
+    c.ask(2, get(KEY).with(alone()));
+    assert_eq!(c.recipients(is_forwarded), [0]);
 }
 
 /// The directory is from before the creation of the bucket, and has the file `RESTORED`.

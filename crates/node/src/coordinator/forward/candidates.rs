@@ -31,10 +31,10 @@ pub(crate) struct Routing {
 /// - A node that is avoided for its health is the last choice for all requests.
 /// - While its disk lags behind that of another replica, this node passes on writes that are not
 ///   exclusive.
+/// - This node is the last choice for all requests until it has compared its bucket table.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
-///   or too slow, its clock is wrong, or it has not compared its bucket table. But it passes on
-///   only the exclusive writes that it would refuse from any sender. Otherwise, the owner would
-///   change all the time.
+///   or too slow, or its clock is wrong. But it passes on only the exclusive writes that it would
+///   refuse from any sender. Otherwise, the owner would change all the time.
 pub(crate) fn candidates(
     cx: &NodeContext,
     request: &Request,
@@ -67,7 +67,7 @@ pub(crate) fn candidates(
         return nodes;
     }
     let refuses =
-        request.is_write() && (awaits_schema || cx.replica.check_room_in(target.id).is_err());
+        awaits_schema || (request.is_write() && cx.replica.check_room_in(target.id).is_err());
     let returns_body = request.options().is_some_and(|options| options.return_body);
     let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
     let is_better = |node: NodeId| {
