@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use quinn::VarInt;
@@ -17,7 +17,7 @@ use crate::identity::{Identity, PeerName};
 use crate::log_throttle::LogThrottle;
 use crate::socket;
 use crate::tls::{self, Credentials, Expected};
-use crate::tuning::{Side, Tuning};
+use crate::tuning::{Side, Timers, Tuning};
 
 /// Maximum number of new connections that wait for a decision. Each is one datagram, and is looked
 /// at as soon as it arrives.
@@ -68,7 +68,7 @@ pub(crate) struct Shared {
     /// The name of this endpoint. It stays the same when the credentials are renewed.
     name: PeerName,
     credentials: RwLock<Credentials>,
-    tuning: Tuning,
+    tuning: Mutex<Tuning>,
     log_throttle: Arc<LogThrottle>,
     /// The addresses of nodes that it has dialled.
     nodes: Arc<Nodes>,
@@ -124,7 +124,7 @@ impl Endpoint {
             quic,
             name: credentials.name().clone(),
             credentials: RwLock::new(credentials.clone()),
-            tuning,
+            tuning: Mutex::new(tuning),
             log_throttle,
             nodes,
             accepting,
@@ -152,7 +152,7 @@ impl Endpoint {
             quic,
             name: credentials.name().clone(),
             credentials: RwLock::new(credentials.clone()),
-            tuning,
+            tuning: Mutex::new(tuning),
             log_throttle: Arc::default(),
             nodes: Arc::default(),
             accepting: None,
@@ -197,7 +197,7 @@ impl Endpoint {
     /// [`RenewError`] if the credentials belong to another party than this endpoint. Nothing is
     /// changed then.
     pub fn renew(&self, credentials: &Credentials) -> Result<(), RenewError> {
-        let Shared { quic, name, .. } = &*self.shared;
+        let name = &self.shared.name;
         if credentials.name() != name {
             return Err(RenewError {
                 found: credentials.name().clone(),
@@ -206,10 +206,35 @@ impl Endpoint {
         }
         let own = self.shared.credentials.write();
         *own.unwrap_or_else(PoisonError::into_inner) = credentials.clone();
-        if self.shared.accepting.is_some() {
-            quic.set_server_config(Some(accepting(credentials, &self.shared.tuning)));
-        }
+        self.configure_acceptor();
         Ok(())
+    }
+
+    /// Uses these timers for all new connections, in both directions. Existing connections and
+    /// handshakes in progress keep the old ones.
+    pub fn set_timers(&self, timers: Timers) {
+        let mut tuning = self.tuning();
+        tuning.initial_rtt = timers.initial_rtt;
+        tuning.keep_alive = timers.keep_alive;
+        tuning.max_idle = timers.max_idle;
+        drop(tuning);
+        self.configure_acceptor();
+    }
+
+    /// Applies the present credentials and tuning to the connections that peers open from now on.
+    fn configure_acceptor(&self) {
+        if self.shared.accepting.is_some() {
+            // The lock orders concurrent calls, so that the last one sees all changes.
+            let tuning = self.tuning();
+            let config = accepting(&self.credentials(), &tuning);
+            self.shared.quic.set_server_config(Some(config));
+        }
+    }
+
+    /// The tuning for new connections.
+    fn tuning(&self) -> MutexGuard<'_, Tuning> {
+        let tuning = self.shared.tuning.lock();
+        tuning.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The credentials for new connections.
@@ -233,16 +258,16 @@ impl Endpoint {
     ) -> Result<Connection, DialError> {
         let Shared {
             quic,
-            tuning,
             log_throttle,
             nodes,
             ..
         } = &*self.shared;
         nodes.dialled(address);
+        let tuning = self.tuning().clone();
         dial::dial(
             quic,
             &self.credentials(),
-            tuning,
+            &tuning,
             log_throttle.clone(),
             address,
             expected,

@@ -124,4 +124,4 @@ pub use identity::{Identity, IdentityError, PeerName};
 pub use outbox::SendError;
 pub use resolve::{ResolveError, check_reachable, resolve, split_address};
 pub use tls::{Credentials, CredentialsError, Expected, PemText, Validity};
-pub use tuning::Tuning;
+pub use tuning::{Timers, Tuning};

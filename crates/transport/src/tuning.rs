@@ -19,8 +19,35 @@ const DATAGRAM_BUFFER: usize = 64 * KIB;
 /// the connections that the caller never probes.
 const SLOW_TIMERS: (Duration, Duration) = (Duration::from_secs(1_200), Duration::from_secs(3_600));
 
+/// The timers of a [`Tuning`] that depend on the distance between the peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timers {
+    /// See [`Tuning::initial_rtt`].
+    pub initial_rtt: Duration,
+    /// See [`Tuning::keep_alive`].
+    pub keep_alive: Duration,
+    /// See [`Tuning::max_idle`].
+    pub max_idle: Duration,
+}
+
+impl Timers {
+    /// For peers in one region. These are the defaults.
+    pub const LAN: Timers = Timers {
+        initial_rtt: Duration::from_millis(8),
+        keep_alive: Duration::from_millis(200),
+        max_idle: Duration::from_millis(800),
+    };
+
+    /// For peers in several regions, with round trips of up to 400 ms.
+    pub const WAN: Timers = Timers {
+        initial_rtt: Duration::from_millis(100),
+        keep_alive: Duration::from_millis(500),
+        max_idle: Duration::from_secs(2),
+    };
+}
+
 /// Timers, flow-control windows and limits of an endpoint. The defaults suit nodes in one data
-/// centre. Over longer distances, raise `initial_rtt` and `max_idle`.
+/// centre. For longer distances, see [`Timers::WAN`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tuning {
     /// The newest level that this node knows. Default `None`, for a client. The handshake finds the
@@ -96,9 +123,9 @@ impl Default for Tuning {
     fn default() -> Self {
         Tuning {
             level: None,
-            initial_rtt: Duration::from_millis(8),
-            keep_alive: Duration::from_millis(200),
-            max_idle: Duration::from_millis(800),
+            initial_rtt: Timers::LAN.initial_rtt,
+            keep_alive: Timers::LAN.keep_alive,
+            max_idle: Timers::LAN.max_idle,
             probes_on_demand: false,
             handshake_timeout: Duration::from_secs(3),
             max_handshakes: 64,

@@ -1,6 +1,5 @@
 //! Checks that the files named in a configuration are usable and consistent with each other.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,20 +35,6 @@ pub struct Checked {
     /// The number of nodes that the layout has on this machine.
     pub(crate) nodes_on_machine: usize,
     pub(crate) sizes: Sizes,
-}
-
-impl Checked {
-    /// The network profile: the configured one, or `wan` if the layouts have more than one region.
-    pub(crate) fn network<'a>(&'a self, layouts: impl Iterator<Item = &'a Layout>) -> Network {
-        let regions = layouts.flat_map(Layout::regions);
-        let regions = regions.chain([&*self.own.region]);
-        let regions: BTreeSet<&str> = regions.collect();
-        let by_layout = match regions.len() {
-            1 => Network::Lan,
-            _ => Network::Wan,
-        };
-        self.config.network.unwrap_or(by_layout)
-    }
 }
 
 pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
@@ -251,9 +236,10 @@ impl fmt::Display for Checked {
             config.quic_listen,
             config.advertise.as_ref().unwrap_or(&node.quic)
         )?;
-        let network = match self.network([layout].into_iter()) {
+        let auto = Network::auto(node, [layout].into_iter());
+        let network = match config.network.unwrap_or(auto) {
             Network::Lan if config.network.is_none() => {
-                "lan: nodes within one region; wan if the cluster has several when the node starts"
+                "lan: nodes within one region; wan while the cluster has several"
             }
             Network::Lan => "lan: nodes within one region",
             Network::Wan => "wan: round trips up to 400 ms",

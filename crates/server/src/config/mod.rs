@@ -28,6 +28,8 @@ mod table;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use quorate_ring::{Layout, NodeSpec};
+
 pub use backups::BackupConfig;
 pub use check::Checked;
 pub use error::{ConfigError, Origin};
@@ -54,6 +56,22 @@ pub enum Network {
     Lan,
     /// Several regions: round trips of a few hundred milliseconds.
     Wan,
+}
+
+impl Network {
+    /// The meaning of `auto` for a node with these live layouts. The region in `own` counts only if
+    /// no layout contains the node, because a layout may have moved the node to another region.
+    pub(crate) fn auto<'a>(own: &NodeSpec, layouts: impl Iterator<Item = &'a Layout>) -> Network {
+        let layouts: Vec<&Layout> = layouts.collect();
+        let placed = layouts.iter().find_map(|layout| layout.node(own.id));
+        let region = placed.unwrap_or(own).region.as_str();
+        let is_local = |layout: &&Layout| layout.regions().all(|other| other == region);
+        if layouts.iter().all(is_local) {
+            Network::Lan
+        } else {
+            Network::Wan
+        }
+    }
 }
 
 /// The format of the log.

@@ -126,7 +126,7 @@ settings! {
          current addresses of all others";
     network: Option<Network> = or_auto(network), Shared, default "auto",
         "timeouts between nodes: \"lan\" for one region, \"wan\" for several (round trips up to \
-         400 ms); \"auto\" chooses by the number of regions in the layout";
+         400 ms); \"auto\" follows the number of regions while the node runs";
     layout: PathBuf = path, Own,
         "the file with the cluster's layout, as `quorate init` wrote it";
     node: Option<PathBuf> = or_none(path), Own, default "none",

@@ -35,7 +35,7 @@ use super::peers::gossip::{self, GossipTransport, LocalInfo};
 use super::peers::links::{self, Redials};
 use super::start_error::StartError;
 use super::supervision::{propagate_panics, supervise};
-use crate::config::{Checked, Network, NodeConfig};
+use crate::config::{Checked, NodeConfig};
 use crate::host::addresses::bindable;
 use crate::host::machine;
 use crate::host::open_files::{self, OpenFiles};
@@ -341,11 +341,10 @@ fn run_once(
         dir: checked.config.data_dir.clone(),
         reason,
     })?;
-    let network = checked.network(node.layouts().all());
     runtime.block_on(async {
         let config = &checked.config;
         let address = bindable(config.quic_listen);
-        let tuning = tuning(checked, network);
+        let tuning = tuning(checked);
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
         let listeners = Listeners::bind(&config.frontends)?;
         let addresses = Addresses {
@@ -432,21 +431,11 @@ fn max_frame(config: &NodeConfig) -> usize {
     Tuning::default().max_frame.max(records)
 }
 
-fn tuning(checked: &Checked, network: Network) -> Tuning {
+/// The tuning of the node's endpoint. The driver sets the timers, because they follow the layouts.
+fn tuning(checked: &Checked) -> Tuning {
     let Checked { config, sizes, .. } = checked;
     let default = Tuning::default();
     let max_frame = max_frame(config);
-    // Between regions, a round trip can take longer than the keep-alive interval within one region.
-    // So longer timeouts are needed.
-    let default = match network {
-        Network::Lan => default,
-        Network::Wan => Tuning {
-            initial_rtt: Duration::from_millis(100),
-            keep_alive: Duration::from_millis(500),
-            max_idle: Duration::from_secs(2),
-            ..default
-        },
-    };
     Tuning {
         level: Some(newest_level(levels())),
         probes_on_demand: true,
@@ -514,8 +503,7 @@ async fn serve(
     } = core;
     let config = &checked.config;
     let readiness = Readiness::new();
-    let network = checked.network(node.layouts().all());
-    let tuning = tuning(checked, network);
+    let tuning = tuning(checked);
     let own = &checked.own;
     let traffic = FrontendStats::default();
     let metrics = Arc::new(Metrics::new(own, &counters, &traffic));
@@ -667,8 +655,9 @@ async fn serve(
         frontends: config.frontends.clone(),
         slow_request: config.slow_request,
         notify_backlog_bytes: config.notify_backlog_bytes,
-        keep_alive: tuning.keep_alive,
-        max_idle: tuning.max_idle,
+        own: own.clone(),
+        network: config.network,
+        endpoint: endpoint.clone(),
         queued_bytes_max: 2 * (tuning.max_queued + tuning.connection_window),
         marker,
         failed: Some(failed),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_transport::{
     Authority, BindError, Credentials, DialError, Endpoint, Expected, Identity, NewKey, PeerName,
-    Tuning,
+    Timers, Tuning,
 };
 use rustls_pki_types::CertificateDer;
 
@@ -350,6 +350,22 @@ fn a_dial_without_an_answer_fails_early() {
             .await
             .unwrap_err();
         assert!(matches!(error, DialError::Local { .. }), "{error:?}");
+    });
+}
+
+#[test]
+fn new_timers_apply_to_new_dials_and_leave_connections_open() {
+    run(async {
+        let mut pair = pair(calm());
+        let (mut near, mut far) = pair.connect().await;
+        pair.node.set_timers(Timers::WAN);
+        let deaf = std::net::UdpSocket::bind(any()).unwrap();
+        let address = deaf.local_addr().unwrap();
+        let dialled = pair.node.dial(address, Expected::AnyNode).await;
+        let within = Timers::WAN.max_idle;
+        let expected = DialError::Unreachable { address, within };
+        assert_eq!(dialled.unwrap_err(), expected);
+        Pair::works(&mut near, &mut far).await;
     });
 }
 

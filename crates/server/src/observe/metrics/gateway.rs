@@ -28,7 +28,7 @@ impl GatewayMetrics {
             client_region_failovers: Counter = stats(&client).failovers,
                 "Failovers from a region that was down";
             client_region_failbacks: Counter = stats(&client).failbacks,
-                "Failbacks to the gateway's home region";
+                "Failbacks to the gateway's local region";
             client_cross_region_retries: Counter = stats(&client).cross_region_retries,
                 "Requests that one region refused, and that were then sent to another one";
             client_region_failed_over: Gauge = stats(&client).is_failed_over,

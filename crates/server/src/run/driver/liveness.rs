@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::{Merge, Message, ReplicaRequest, Request, RequestId};
 use quorate_ring::NodeId;
-use quorate_transport::{CloseReason, Sender};
+use quorate_transport::{CloseReason, Sender, Timers};
 
 use super::Driver;
+use crate::config::Network;
 use crate::run::event::{ConnectionId, Direction};
 
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
@@ -95,6 +96,26 @@ impl Liveness {
 }
 
 impl Driver {
+    /// Selects the timers for the live layouts. Open connections use them from the next check on,
+    /// because this detector enforces their timeout, and QUIC does not.
+    pub(super) fn update_timers(&mut self) {
+        let auto = Network::auto(&self.config.own, self.node.layouts().all());
+        let (timers, network) = match self.config.network.unwrap_or(auto) {
+            Network::Lan => (Timers::LAN, "lan"),
+            Network::Wan => (Timers::WAN, "wan"),
+        };
+        if timers != self.timers {
+            self.timers = timers;
+            self.config.endpoint.set_timers(timers);
+            tracing::info!(node = self.config.name, "using the timeouts of a {network}");
+        }
+    }
+
+    /// After this time without packets from this node, each peer that waits for it has given up.
+    pub(super) fn silence_max(&self) -> Duration {
+        self.timers.max_idle + self.timers.keep_alive
+    }
+
     /// Tracks the connection to a node until it has answered this message, or has received it.
     pub(super) fn await_answer(&mut self, node: NodeId, message: &Message) {
         let (Message::Request(request, header, _) | Message::Replica(request, header, _)) = message
@@ -155,7 +176,7 @@ impl Driver {
         let Some(late) = now.checked_duration_since(self.liveness.check_at) else {
             return;
         };
-        let (keep_alive, max_idle) = (self.config.keep_alive, self.config.max_idle);
+        let (keep_alive, max_idle) = (self.timers.keep_alive, self.timers.max_idle);
         let (liveness, connections) = (&mut self.liveness, &self.connections);
         let pings = liveness.ping_at <= now;
         if pings {

@@ -21,6 +21,7 @@ use quorate_notify::Backlogs;
 use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
+use quorate_transport::{Endpoint, Timers};
 use quorate_trust::CertificateHandle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, oneshot, watch};
@@ -33,7 +34,7 @@ use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, FrontendRequest};
 use super::full_flows::FullFlows;
 use super::peers::gossip::LocalInfo;
-use crate::config::FrontendConfig;
+use crate::config::{FrontendConfig, Network};
 use crate::host::neighbours::Neighbours;
 use crate::levels::levels;
 use crate::observe::metrics::{Metrics, Report as _};
@@ -114,10 +115,12 @@ pub(crate) struct DriverConfig {
     pub(crate) slow_request: Option<Duration>,
     /// The memory for the notifications of this node, in bytes.
     pub(crate) notify_backlog_bytes: usize,
-    /// The interval of keep-alives on a connection that needs them.
-    pub(crate) keep_alive: Duration,
-    /// Such a connection is closed after this time without a packet.
-    pub(crate) max_idle: Duration,
+    /// This node's description in its files.
+    pub(crate) own: NodeSpec,
+    /// The configured network. `None` if it follows the layouts.
+    pub(crate) network: Option<Network>,
+    /// The node's endpoint, with the default timers. The driver keeps them equal to its own.
+    pub(crate) endpoint: Endpoint,
     /// The limit of the urgent frames that wait for all other nodes together, in bytes.
     pub(crate) queued_bytes_max: usize,
     /// Records in the data directory whether the node was shut down cleanly.
@@ -141,13 +144,6 @@ pub(crate) struct DriverConfig {
     pub(crate) neighbours: Option<Neighbours>,
 }
 
-impl DriverConfig {
-    /// After this time without packets from this node, each peer that waits for it has given up.
-    fn silence_max(&self) -> Duration {
-        self.max_idle + self.keep_alive
-    }
-}
-
 pub(crate) struct Driver {
     node: Node,
     config: DriverConfig,
@@ -158,6 +154,8 @@ pub(crate) struct Driver {
     is_starting: bool,
     connections: Connections,
     liveness: Liveness,
+    /// The timers of the failure detector.
+    timers: Timers,
     send_queues: SendQueues,
     /// The names of the nodes that this node dials.
     peers: SmallMap<NodeId, String>,
@@ -229,6 +227,7 @@ impl Driver {
             is_starting: true,
             connections: Connections::default(),
             liveness: Liveness::new(Instant::now()),
+            timers: Timers::LAN,
             send_queues: SendQueues::default(),
             peers: SmallMap::new(),
             extra_peers: SmallMap::new(),
@@ -288,7 +287,7 @@ impl Driver {
             let began = Instant::now();
             let stopped = last_iteration.elapsed();
             last_iteration += stopped;
-            if stopped > self.config.silence_max() + HEARTBEAT {
+            if stopped > self.silence_max() + HEARTBEAT {
                 self.on_process_stall(stopped);
             }
             self.unhandled.extend(batch.drain(..));

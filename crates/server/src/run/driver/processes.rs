@@ -153,7 +153,7 @@ impl Driver {
             // timeout, a probe would have closed the connection of the old one by now.
             if let Some(id) = self.connections.dialled(node)
                 && let Some(link) = self.connections.get(id)
-                && link.opened_at.elapsed() > self.config.max_idle
+                && link.opened_at.elapsed() > self.timers.max_idle
             {
                 self.close_connection(id, "the peer was restarted");
             }
@@ -175,7 +175,7 @@ impl Driver {
 
     /// The processes that run with a copy of another node's files, by node.
     fn duplicates(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let at_least = self.config.silence_max() * 2;
+        let at_least = self.silence_max() * 2;
         self.processes.duplicates(Instant::now(), at_least)
     }
 

@@ -24,6 +24,7 @@ impl Driver {
     pub(super) fn refresh_roster(&mut self) {
         let now = Instant::now();
         self.is_roster_stale = false;
+        self.update_timers();
         let mut all: SmallMap<NodeId, NodeSpec> = SmallMap::new();
         // Later layouts override the addresses of earlier ones.
         for layout in self.node.layouts().all() {
