@@ -331,6 +331,14 @@ pub trait Storage {
     /// were not deleted. Returns at once. Call it about once a second.
     fn free_space(&self, _disk: DiskSpace) {}
 
+    /// Whether no file contains an entry any more that the commits up to `seq` have deleted or
+    /// replaced. If not, the engine rewrites all its files in the background, once that commit is
+    /// synced. Returns at once. Repeat the call and [`Storage::free_space`] until this is true.
+    ///
+    /// `seq` must be a commit since the last open. The engine may delete the entry of
+    /// [`Family::Meta`] whose key is empty.
+    fn erase_deleted(&self, seq: CommitSeq) -> bool;
+
     /// Current sizes and memory use of the engine. Reads nothing from the disk.
     fn stats(&self) -> Stats {
         Stats::default()

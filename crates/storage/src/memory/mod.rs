@@ -682,6 +682,10 @@ impl Storage for MemoryStorage {
         );
     }
 
+    fn erase_deleted(&self, seq: CommitSeq) -> bool {
+        seq <= self.state().durable_up_to.synced
+    }
+
     fn close_with(self: Box<Self>, before_release: &mut dyn FnMut()) -> Result<(), StorageError> {
         self.close()?;
         before_release();

@@ -27,6 +27,7 @@
 mod committer;
 mod counters;
 mod directory;
+mod erasure;
 mod live_files;
 mod options;
 mod overlay;
@@ -56,6 +57,7 @@ use crate::{
 };
 use committer::{Committer, Log, Queued};
 use directory::Directory;
+use erasure::{ErasedUpTo, Erasure};
 use live_files::LiveFiles;
 use overlay::Overlay;
 use range_tombstones::RangeTombstones;
@@ -116,6 +118,7 @@ pub struct Rocks {
     /// The reason why the database was opened read-only. The next [`Storage::submit`] reports it.
     read_only: Option<String>,
     committer: Committer,
+    erased_up_to: Arc<ErasedUpTo>,
     counters: Arc<Counters>,
     reads: ReadMemory,
     times: Arc<ReadTimes>,
@@ -218,9 +221,12 @@ impl Rocks {
     ) -> Result<Rocks, OpenError> {
         let counters = Arc::new(Counters::default());
         let times = Arc::new(ReadTimes::new(Arc::clone(&counters)));
+        let erased_up_to = Arc::new(ErasedUpTo::default());
         let new_log = || -> Result<_, OpenError> {
             let files = LiveFiles::new(directory.database())?;
-            Ok(RocksLog::new(Arc::clone(&db), Arc::clone(&counters), files))
+            let erasure = Erasure::new(Arc::clone(&db), Arc::clone(&erased_up_to));
+            let (db, counters) = (Arc::clone(&db), Arc::clone(&counters));
+            Ok(RocksLog::new(db, counters, files, erasure))
         };
         let log = new_log()?;
         let direct_log = (durability == Durability::Os).then(new_log).transpose()?;
@@ -241,6 +247,7 @@ impl Rocks {
             failed: false,
             read_only: None,
             committer,
+            erased_up_to,
             counters,
             reads: ReadMemory::default(),
             times,
@@ -586,6 +593,10 @@ impl Storage for Rocks {
         }
     }
 
+    fn erase_deleted(&self, seq: CommitSeq) -> bool {
+        seq <= self.synced && self.erased_up_to.request(seq)
+    }
+
     fn stats(&self) -> Stats {
         let number = |family, property: &str| {
             let value = self
@@ -641,6 +652,7 @@ struct RocksLog {
     files: LiveFiles,
     space: Space,
     range_tombstones: RangeTombstones,
+    erasure: Erasure,
 }
 
 impl fmt::Debug for RocksLog {
@@ -650,7 +662,7 @@ impl fmt::Debug for RocksLog {
 }
 
 impl RocksLog {
-    fn new(db: Arc<DB>, counters: Arc<Counters>, files: LiveFiles) -> Self {
+    fn new(db: Arc<DB>, counters: Arc<Counters>, files: LiveFiles, erasure: Erasure) -> Self {
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let mut no_wait = WriteOptions::default();
@@ -664,6 +676,7 @@ impl RocksLog {
             no_wait,
             files,
             space: Space::default(),
+            erasure,
         }
     }
 
@@ -726,7 +739,9 @@ impl Log for RocksLog {
     }
 
     fn free_space(&mut self, disk: DiskSpace) {
-        self.space.free(&self.db, disk);
+        self.erasure.advance(disk);
+        let is_erasing = self.erasure.collects_blobs();
+        self.space.free(&self.db, disk, is_erasing);
         self.range_tombstones.compact(disk);
     }
 }

@@ -11,8 +11,7 @@ use std::thread::{Builder, JoinHandle};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
 
 use super::column;
-use super::options::COMPACTION_BYTES_MAX;
-use super::space::number;
+use super::space::{has_room_to_compact, number};
 use crate::{DiskSpace, Family};
 
 /// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
@@ -116,7 +115,7 @@ fn is_affordable(db: &DB, family: Family, disk: DiskSpace) -> bool {
     let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
     let blob_bytes = number(db, column(db, family), "rocksdb.live-blob-file-size");
     table_bytes <= TABLE_BYTES_MAX.max(blob_bytes / BLOB_RATIO_MIN)
-        && table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
+        && has_room_to_compact(db, family, disk)
 }
 
 fn flush_and_compact(db: &DB, flushes: bool, families: &[Family]) {

@@ -6,11 +6,12 @@
 //!
 //! With a fixed cutoff, each compaction would move the values of the oldest files, also without any
 //! garbage. With half of the files and 1.5 GB of values, RocksDB moved four bytes for each byte
-//! that was written. So the cutoff is 0 until there is enough garbage.
+//! that was written. So the cutoff is 0 until there is enough garbage, or an erasure needs it.
 
 use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
 
 use super::column;
+use super::options::COMPACTION_BYTES_MAX;
 use crate::{DiskSpace, Family};
 
 /// The families with blob files.
@@ -37,18 +38,19 @@ pub(super) struct Space {
     calls_since_flush: u32,
     /// Whether RocksDB compacts each file of level 0 at once.
     is_compacting_early: bool,
-    /// For each family: whether garbage collection of its blob files is on.
-    is_collecting: [bool; FAMILIES.len()],
+    /// For each family: the cutoff of the garbage collection of its blob files. 0 turns it off.
+    cutoffs: [f64; FAMILIES.len()],
 }
 
 impl Space {
-    /// Starts what is useful now. RocksDB does the work in the background.
-    pub(super) fn free(&mut self, db: &DB, disk: DiskSpace) {
+    /// Starts what is useful now. RocksDB does the work in the background. While `is_erasing`, it
+    /// rewrites all blob files, the oldest first.
+    pub(super) fn free(&mut self, db: &DB, disk: DiskSpace, is_erasing: bool) {
         let flushed = self.flush(db, disk);
         let flushed = flushed.and_then(|()| self.compact_early(db, disk.is_nearly_full));
-        let families = FAMILIES.iter().zip(&mut self.is_collecting);
-        let mut collected = families.map(|(family, is_collecting)| {
-            collect_garbage(db, column(db, *family), disk, is_collecting)
+        let families = FAMILIES.iter().zip(&mut self.cutoffs);
+        let mut collected = families.map(|(family, cutoff)| {
+            collect_garbage(db, column(db, *family), disk, is_erasing, cutoff)
         });
         // After a failed flush, the next write fails too, and reports it.
         if let Err(error) = flushed.and_then(|()| collected.try_for_each(|done| done)) {
@@ -118,6 +120,12 @@ pub(super) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
+/// Whether the disk has room for a manual compaction of a family.
+pub(super) fn has_room_to_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
+    let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
+    table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
+}
+
 /// The garbage at which collection begins, for blob files of this size. On a tight disk, it is half
 /// of the free space. Otherwise the disk would be nearly full again before the garbage is freed.
 fn garbage_max(bytes: u64, disk: DiskSpace) -> u64 {
@@ -136,25 +144,30 @@ fn collect_garbage(
     db: &DB,
     family: &ColumnFamily,
     disk: DiskSpace,
-    is_collecting: &mut bool,
+    is_erasing: bool,
+    cutoff: &mut f64,
 ) -> Result<(), Error> {
     let bytes = number(db, family, "rocksdb.live-blob-file-size");
     let garbage = number(db, family, "rocksdb.live-blob-file-garbage-size");
-    let collects = garbage > garbage_max(bytes, disk) / if *is_collecting { 2 } else { 1 };
-    if collects == *is_collecting {
+    let files = number(db, family, "rocksdb.num-blob-files").max(1);
+    let is_collecting = *cutoff > 0.0;
+    let has_garbage = garbage > garbage_max(bytes, disk) / if is_collecting { 2 } else { 1 };
+    let collects = has_garbage || is_erasing;
+    // There may be fewer files by now, so that the cutoff covers none of them.
+    let has_stalled = is_collecting && *cutoff * (files as f64) < 1.0;
+    if collects == is_collecting && !has_stalled {
         return Ok(());
     }
-    let cutoff = if collects {
-        let files = number(db, family, "rocksdb.num-blob-files").max(1);
+    let next = if collects {
         let share = (disk.free_bytes / 2) as f64 / bytes as f64;
         // RocksDB rounds the number of files down, and one file is the least.
         share.max(1.5 / files as f64).min(1.0)
     } else {
         0.0
     };
-    let cutoff = cutoff.to_string();
-    db.set_options_cf(family, &[("blob_garbage_collection_age_cutoff", &cutoff)])?;
-    *is_collecting = collects;
+    let text = next.to_string();
+    db.set_options_cf(family, &[("blob_garbage_collection_age_cutoff", &text)])?;
+    *cutoff = next;
     Ok(())
 }
 
@@ -196,11 +209,11 @@ mod tests {
         let mut space = Space::default();
         assert_eq!(level_0_files_after_flush(&db), 1);
 
-        space.free(&db, disk(true));
+        space.free(&db, disk(true), false);
         assert_eq!(level_0_files(&db), 0, "the file that was there before");
         assert_eq!(level_0_files_after_flush(&db), 0, "a later file");
 
-        space.free(&db, disk(false));
+        space.free(&db, disk(false), false);
         assert_eq!(level_0_files_after_flush(&db), 1);
     }
 }

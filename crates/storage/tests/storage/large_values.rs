@@ -18,7 +18,7 @@ const LARGE: usize = 1 << 20;
 const COUNT: u32 = 64;
 /// How long to wait for compactions in the background.
 const TIMEOUT: Duration = Duration::from_secs(180);
-const ENOUGH: DiskSpace = DiskSpace {
+pub(crate) const ENOUGH: DiskSpace = DiskSpace {
     free_bytes: 1 << 40,
     is_nearly_full: false,
 };
@@ -43,7 +43,7 @@ fn reopened(rocks: Rocks, dir: &Path) -> Rocks {
 }
 
 /// Bytes that do not compress.
-fn noise(seed: u32, len: usize) -> Vec<u8> {
+pub(crate) fn noise(seed: u32, len: usize) -> Vec<u8> {
     let mut state = u64::from(seed) + 0x9e37_79b9_7f4a_7c15;
     let mut byte = || {
         state ^= state << 13;
@@ -127,7 +127,7 @@ fn data_bytes(dir: &Path) -> u64 {
     clippy::disallowed_methods,
     reason = "it bounds how long the tests wait for flushes and compactions"
 )]
-fn wait_until(mut done: impl FnMut() -> bool, otherwise: &str) {
+pub(crate) fn wait_until(mut done: impl FnMut() -> bool, otherwise: &str) {
     let began = Instant::now();
     while !done() {
         assert!(began.elapsed() < TIMEOUT, "{otherwise}");
