@@ -12,7 +12,7 @@
 //!   such mutant.
 //! - [`run`]: runs the model checker and reports the result.
 //! - [`consensus`]: a separate model of linearizable buckets (L3 to L12, L14).
-//! - [`layouts`]: separate models of how a layout is chosen and changed (R4, R12).
+//! - [`layouts`]: separate models of how a layout is chosen and changed (R4, R12, A2, A9).
 //! - [`ownership`]: a separate model of write ownership (R19).
 //! - [`witnesses`]: a separate model of which nodes remember a node's commits (R2).
 //!

@@ -245,6 +245,66 @@ fn the_old_layout_chooses_nothing_after_the_copies() {
     assert_needs("fence", &bounds, &[Defect::UnfencedVote]);
 }
 
+/// The first and the last node propose, while the replicas change from `old` to `new`.
+fn alteration(old: u8, new: u8, budget: Budget) -> Bounds {
+    Bounds {
+        old,
+        new: Some(new),
+        ..Bounds::new((old | new).count_ones() as usize, budget)
+    }
+}
+
+/// All nodes learn of the new layout, and copy from all old replicas.
+fn bootstrap() -> Vec<Step> {
+    let copies = (0..5).flat_map(|node| (0..5).map(move |source| Exchange(node, source)));
+    (0..5).map(Learn).chain(copies).collect()
+}
+
+#[test]
+#[ignore = "takes seconds"]
+fn one_replica_becomes_three_and_three_become_one() {
+    let budget = budget([1, 1], 1, 1);
+    let (more, fewer) = (
+        alteration(0b1, 0b111, budget),
+        alteration(0b111, 0b1, budget),
+    );
+    assert_needs("1 to 3", &more, &[Defect::OldQuorumSize]);
+    assert_needs("3 to 1", &fewer, &[Defect::NewQuorumSize]);
+}
+
+/// The change is complete, and the owner has then proposed a write.
+#[test]
+#[ignore = "takes seconds"]
+fn three_replicas_become_five() {
+    let term = [Prepare(0), Vote(1, 0), Vote(2, 0), Read(0, 1), Read(0, 2)];
+    let (complete, write) = ([Learn(0), Learn(4)], [Propose(0, Write)]);
+    let bounds = Bounds {
+        script: [&bootstrap()[..], &complete, &term, &write].concat(),
+        ..alteration(0b111, 0b11111, budget([1, 1], 1, 1))
+    };
+    assert_needs("3 to 5", &bounds, &[Defect::OldQuorumSize]);
+}
+
+/// The owner has chosen an entry with the votes of the two replicas that leave.
+#[test]
+#[ignore = "takes seconds"]
+fn five_replicas_become_three() {
+    let term = [Prepare(0), Vote(3, 0), Vote(4, 0), Read(0, 3), Read(0, 4)];
+    let write = [Propose(0, Write), Vote(3, 0), Vote(4, 0)];
+    let bounds = Bounds {
+        proposers: [0, 2],
+        script: [&term[..], &write, &bootstrap()].concat(),
+        ..alteration(0b11111, 0b111, budget([1, 1], 2, 1))
+    };
+    assert_needs("5 to 3", &bounds, &[Defect::RowNotCopied]);
+}
+
+#[test]
+fn all_replicas_move_to_another_region() {
+    let bounds = alteration(0b11, 0b1100, budget([1, 1], 1, 1));
+    assert_needs("other region", &bounds, &[Defect::NoJointQuorum]);
+}
+
 /// The owner leaves the layout while a new replica recovers, whose vote it has counted.
 #[test]
 #[ignore = "takes seconds"]

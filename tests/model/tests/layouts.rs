@@ -5,7 +5,7 @@
 //! --nocapture`.
 
 use quorate_model::layouts::transition::{Bounds, Defect};
-use quorate_model::layouts::{Explored, agreement, explore};
+use quorate_model::layouts::{Explored, agreement, explore, home};
 
 /// The replicas of a key before and after the change, as bit sets of nodes.
 const CHANGES: [(&str, [u8; 2]); 6] = [
@@ -191,6 +191,7 @@ fn each_rule_of_a_layout_change_is_needed() {
         (Defect::UnfencedSources, two_move, 0),
         (Defect::OneSource, two_move, 0),
         (Defect::KeptCountsAsBootstrapped, FIVE_BECOME_THREE, 0),
+        (Defect::NewQuorumSize, FIVE_BECOME_THREE, 0),
         (Defect::ReadsNewAtOnce, two_move, 0),
         (Defect::WritesNewAtOnce, two_move, 0),
         (Defect::WritesOldOnly, two_move, 0),
@@ -207,6 +208,92 @@ fn each_rule_of_a_layout_change_is_needed() {
             explored.found.is_some(),
             "no counter-example without the rule {defect:?}"
         );
+    }
+}
+
+/// Checks that the rules hold during a change, and that the defect breaks them.
+#[track_caller]
+fn assert_needs(name: &str, layouts: [u8; 2], defect: Defect) {
+    for without in [None, Some(defect)] {
+        let explored = explore(Bounds {
+            without,
+            ..change(layouts, 0, 1)
+        });
+        print(&format!("{name}, without {without:?}"), &explored);
+        assert_eq!(explored.found.is_some(), without.is_some());
+    }
+}
+
+/// A replica set gets another `n`, or other regions.
+#[test]
+fn strict_reads_hold_while_a_replica_set_is_altered() {
+    assert_needs("one becomes three", [0b001, 0b111], Defect::OldQuorumSize);
+    assert_needs("three become one", [0b111, 0b001], Defect::NewQuorumSize);
+    assert_needs("a region joins", [0b0011, 0b1111], Defect::OldQuorumSize);
+    assert_needs("a region leaves", [0b1111, 0b1100], Defect::NewQuorumSize);
+    assert_needs("all replicas move", [0b0011, 0b1100], Defect::WritesOldOnly);
+}
+
+#[test]
+#[ignore = "takes seconds"]
+fn three_replicas_become_five() {
+    assert_needs("3 to 5", [0b00111, 0b11111], Defect::OldQuorumSize);
+}
+
+/// The next layout restores the previous `n`, at any time during the first change.
+#[test]
+fn strict_reads_hold_if_an_alteration_is_reverted() {
+    for layouts in [[0b001, 0b111, 0b001], [0b111, 0b001, 0b111]] {
+        let explored = explore(Bounds {
+            layouts: layouts.to_vec(),
+            dead: vec![0; 3],
+            gone: 0,
+            writes: 1,
+            without: None,
+        });
+        print(&format!("reverted, {layouts:?}"), &explored);
+        assert!(explored.found.is_none());
+    }
+}
+
+#[test]
+fn no_owner_misses_a_write_while_the_home_region_moves() {
+    use home::Region::{Eu, Us};
+    let changes: [[&[home::Region]; 2]; 5] = [
+        [&[Eu, Us], &[Us, Eu]],
+        [&[Eu], &[Us, Eu]],
+        [&[Eu], &[Eu, Us]],
+        [&[Eu, Us], &[Us]],
+        [&[Eu], &[Us]],
+    ];
+    for layouts in changes {
+        let without = None;
+        let explored = explore(home::Bounds { layouts, without });
+        print(&format!("home, {layouts:?}"), &explored);
+        assert!(explored.found.is_none());
+    }
+}
+
+#[test]
+fn each_rule_of_a_home_move_is_needed() {
+    use home::Region::{Eu, Us};
+    for defect in [
+        home::Defect::WritesSkipOldHome,
+        home::Defect::WritesSkipNewHome,
+        home::Defect::ReadsSkipHome,
+        home::Defect::ReadsNewHomeAtOnce,
+        home::Defect::TrustsOwnCopy,
+        home::Defect::EndsAtRetirement,
+        home::Defect::NoCatchUp,
+        home::Defect::NoBootstrap,
+        home::Defect::HomeIsCutOff,
+    ] {
+        let explored = explore(home::Bounds {
+            layouts: [&[Eu, Us], &[Us, Eu]],
+            without: Some(defect),
+        });
+        print(&format!("home, without {defect:?}"), &explored);
+        assert!(explored.found.is_some(), "{defect:?}");
     }
 }
 

@@ -34,10 +34,6 @@ fn is_subset(part: u8, whole: u8) -> bool {
     part & !whole == 0
 }
 
-fn is_majority(nodes: Nodes, layout: Nodes) -> bool {
-    2 * (nodes & layout).count_ones() > layout.count_ones()
-}
-
 /// A part of a rule that the model leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
@@ -83,6 +79,10 @@ pub enum Defect {
     RecoveryOutlastsLayout,
     /// L12: a node proposes although it knows that it is declared dead.
     DeadNodeProposes,
+    /// A2: all layouts have the majority size of the old one.
+    OldQuorumSize,
+    /// A2: all layouts have the majority size of the new one.
+    NewQuorumSize,
 }
 
 /// How often each event may still occur.
@@ -189,11 +189,22 @@ impl Bounds {
         if stage == Stage::Old { 0 } else { self.dead }
     }
 
+    fn is_majority(&self, nodes: Nodes, layout: Nodes) -> bool {
+        let counted = match self.without {
+            Some(Defect::OldQuorumSize) => self.old,
+            Some(Defect::NewQuorumSize) => self.new.unwrap_or(self.old),
+            _ => layout,
+        };
+        2 * (nodes & layout).count_ones() > counted.count_ones()
+    }
+
     fn is_quorum(&self, stage: Stage, votes: Nodes) -> bool {
         if self.has(Defect::NoJointQuorum) {
-            return is_majority(votes, self.readers(stage));
+            return self.is_majority(votes, self.readers(stage));
         }
         let layouts = self.live(stage);
-        layouts.iter().all(|layout| is_majority(votes, *layout))
+        layouts
+            .iter()
+            .all(|layout| self.is_majority(votes, *layout))
     }
 }

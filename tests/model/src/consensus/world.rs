@@ -5,7 +5,7 @@ use stateright::{Model, Property};
 use super::acceptor::{Acceptor, Ballot, Proposal, Request};
 use super::history::{Breach, History};
 use super::proposer::{Batch, Proposer, Round};
-use super::{Bounds, Budget, Defect, NODES_MAX, Nodes, Stage, contains, is_majority, is_subset};
+use super::{Bounds, Budget, Defect, NODES_MAX, Nodes, Stage, contains, is_subset};
 
 /// The name of the invariant: there is no [`Breach`].
 pub const LINEARIZABLE: &str = "linearizable";
@@ -338,7 +338,7 @@ impl World {
     fn end_catch_up(&mut self, bounds: &Bounds, me: usize) {
         let proposer = &mut self.proposers[bounds.index(me)];
         let readers = bounds.readers(self.nodes[me].stage);
-        if proposer.sources != 0 && is_majority(proposer.sources | 1 << me, readers) {
+        if proposer.sources != 0 && bounds.is_majority(proposer.sources | 1 << me, readers) {
             proposer.is_caught_up = true;
             proposer.sources = 0;
         }

@@ -4,11 +4,13 @@
 //! - [`agreement`]: how the next layout is chosen while two operators propose different ones.
 //! - [`transition`]: the change from the old layout to the new one, with a few writes in flight, in
 //!   every order of steps.
+//! - [`home`]: the move of a home region, while its write owners use local quorums (A9).
 //!
-//! In both models nodes never forget what they have learnt. So a crash is only a pause.
+//! In these models nodes never forget what they have learnt. So a crash is only a pause.
 //! `docs/decisions/0020-changing-the-layout.md` lists the assumptions.
 
 pub mod agreement;
+pub mod home;
 pub mod transition;
 
 use std::time::Instant;

@@ -68,6 +68,10 @@ pub enum Defect {
     OvertakenTakesNothing,
     /// A replica that leaves accepts writes that name a layout which it does not know.
     LeaversTakeAll,
+    /// A2: all layouts have the quorum size of the first one.
+    OldQuorumSize,
+    /// A2: all layouts have the quorum size of the last one.
+    NewQuorumSize,
 }
 
 /// The bounds of an exploration.
@@ -291,7 +295,12 @@ impl Bounds {
     /// are enough. A node that was declared dead but still runs takes itself to be alive, so either
     /// quorum may be used.
     fn needed(&self, dead: Nodes, layout: Nodes) -> Vec<(Nodes, u32)> {
-        let mut ways = vec![(layout, quorum(layout))];
+        let size = match self.without {
+            Some(Defect::OldQuorumSize) => quorum(self.layouts[0]),
+            Some(Defect::NewQuorumSize) => quorum(self.layouts[self.last()]),
+            _ => quorum(layout),
+        };
+        let mut ways = vec![(layout, size)];
         let left = layout & !dead;
         if left.count_ones() <= layout.count_ones() / 2 {
             let needed = match self.without {
