@@ -37,7 +37,7 @@ pub struct Config {
 /// The properties of buckets that were never created.
 #[derive(Clone, Debug)]
 pub struct BucketDefaults {
-    /// The number of copies in each region.
+    /// The initial number of copies in each region.
     pub n: u8,
     /// The number of replicas that must answer a read.
     pub r: Quorum,

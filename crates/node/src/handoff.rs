@@ -45,8 +45,7 @@ const BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
 #[derive(Debug)]
 struct Sent {
     target: NodeId,
-    /// The receiver: the target, or another replica if the target is no longer a replica of the
-    /// key.
+    /// The receiver: the target, or another replica (see [`Handoff::hint_receiver`]).
     to: NodeId,
     hint: Hint,
     until: Time,
@@ -60,8 +59,9 @@ struct Progress {
     not_before: Time,
     /// The number of pauses after refusals since the target's last success.
     retries: u32,
-    /// Whether any hint since the first row had to go to another node than its target.
-    rerouted: bool,
+    /// Whether the target stays in `moved` after this pass: a hint since the first row was
+    /// misplaced, or the layouts have changed since that row.
+    stays_moved: bool,
 }
 
 /// The handoffs under way.
@@ -75,11 +75,18 @@ pub(crate) struct Handoff {
     targets: SmallMap<NodeId, Progress>,
     /// Targets whose hints may have to go to other nodes, because the layouts have changed. Their
     /// hints are tried even if the target is unreachable. A target is removed after a complete pass
-    /// in which none of its hints had to go to another node.
+    /// that has found no *misplaced* hint. Such a hint has to go to another node than its target,
+    /// or belongs to a replica set that this node must not store any more.
     moved: BTreeSet<NodeId>,
     /// The target of the last slice.
     last: Option<NodeId>,
     prefetch: Prefetch<NodeId>,
+}
+
+/// Whether this node's region has left the replica set of a hint (rule A11).
+fn must_leave(cx: &NodeContext, key: &HintKey) -> bool {
+    let placement = cx.buckets.placement(key.vnode.set);
+    placement.is_some_and(|placement| !placement.may_store())
 }
 
 impl Worker for Handoff {
@@ -142,9 +149,9 @@ impl Worker for Handoff {
                     if !self.rows.contains_key(&hint.row) {
                         bytes += hint.record.len();
                     }
-                    progress.rerouted |= self.hand_over(cx, target, hint);
+                    progress.stays_moved |= self.hand_over(cx, target, hint);
                 }
-                if progress.from.is_none() && !std::mem::take(&mut progress.rerouted) {
+                if progress.from.is_none() && !std::mem::take(&mut progress.stays_moved) {
                     self.moved.remove(&target);
                 }
             }
@@ -214,6 +221,15 @@ impl Handoff {
     /// Looks for new receivers of all hints, because the layouts have changed.
     pub(crate) fn reroute_hints(&mut self, cx: &mut NodeContext) {
         self.moved = cx.replica.held().keys().copied().collect();
+        for (_, progress) in &mut self.targets {
+            progress.stays_moved |= progress.from.is_some();
+        }
+    }
+
+    /// Whether misplaced hints may be left. A hint counts until it is deleted.
+    pub(crate) fn may_have_misplaced_hints(&self, cx: &NodeContext) -> bool {
+        let held = cx.replica.held();
+        self.moved.iter().any(|target| held.contains_key(target))
     }
 
     /// The node that gets a hint. `None` while no such node is reachable.
@@ -221,9 +237,10 @@ impl Handoff {
     /// This is the target, if the target holds the key in the latest layout. Otherwise it is
     /// another replica of the latest layout, if possible one that already answers reads, because
     /// all others copy from it. A target that leaves does not get the hint, because the nodes that
-    /// replace it may have copied its data before the hint arrives.
+    /// replace it may have copied its data before the hint arrives. A hint that must leave this
+    /// node's region does not wait for an unreachable target.
     fn hint_receiver(&self, cx: &NodeContext, key: &HintKey) -> Option<NodeId> {
-        if self.is_to_hold(cx, key) {
+        if self.is_to_hold(cx, key) && (cx.is_up(key.target) || !must_leave(cx, key)) {
             return Some(key.target).filter(|n| cx.is_up(*n));
         }
         let placement = cx.buckets.placement(key.vnode.set)?;
@@ -243,7 +260,7 @@ impl Handoff {
     }
 
     /// Sends a hint to the node that is to have it, unless that node is unreachable. Returns
-    /// whether this is another node than the hint's target.
+    /// whether the hint is misplaced.
     fn hand_over(&mut self, cx: &mut NodeContext, target: NodeId, hint: Hint) -> bool {
         let now = cx.now;
         let Some(key) = HintKey::parse(&hint.row) else {
@@ -253,11 +270,12 @@ impl Handoff {
             self.delete_obsolete(cx, &hint.row);
             return false;
         }
+        let is_misplaced = !self.is_to_hold(cx, &key) || must_leave(cx, &key);
         let Some(to) = self.hint_receiver(cx, &key) else {
-            return !self.is_to_hold(cx, &key);
+            return is_misplaced;
         };
         if self.rows.contains_key(&hint.row) {
-            return to != target;
+            return is_misplaced;
         }
         if to != target {
             cx.emit(Event::HintRerouted);
@@ -279,7 +297,7 @@ impl Handoff {
             until,
         };
         self.sent.insert(id, sent);
-        to != target
+        is_misplaced
     }
 
     /// Deletes a hint of a dropped bucket.

@@ -10,7 +10,10 @@ use proptest::collection::{btree_map, btree_set, vec};
 pub(crate) use proptest::option::of as maybe;
 use proptest::prelude::*;
 pub(crate) use proptest_derive::Arbitrary;
-use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Partition, ReplicaSetId};
+use quorate_ring::{
+    Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Partition, ReplicaSet,
+    ReplicaSetId, Replication,
+};
 
 use crate::*;
 
@@ -50,6 +53,28 @@ pub(crate) fn partition() -> impl Strategy<Value = Partition> {
 
 pub(crate) fn replica_set() -> impl Strategy<Value = ReplicaSetId> {
     any::<u64>().prop_map(ReplicaSetId)
+}
+
+pub(crate) fn whole_set() -> impl Strategy<Value = ReplicaSet> {
+    (1..6u8, maybe("[a-z]{1,8}"), any::<u16>()).prop_map(|(n, name, salt)| {
+        let set = ReplicaSet::new(n, None).unwrap();
+        let mut set = set.named(name.as_deref()).unwrap();
+        set.salt = salt;
+        set
+    })
+}
+
+pub(crate) fn replication() -> impl Strategy<Value = Replication> {
+    (any::<u8>(), maybe(few()), any::<Option<String>>())
+        .prop_map(|(n, regions, home)| Replication { n, regions, home })
+}
+
+pub(crate) fn alteration() -> impl Strategy<Value = Alteration> {
+    (whole_set(), replication()).prop_map(|(set, to)| Alteration { set, to })
+}
+
+pub(crate) fn altered_sets() -> impl Strategy<Value = BTreeMap<ReplicaSetId, Replication>> {
+    btree_map(replica_set(), replication(), 0..3)
 }
 
 pub(crate) fn node() -> impl Strategy<Value = NodeId> {

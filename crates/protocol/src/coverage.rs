@@ -23,8 +23,8 @@ impl LiveLayouts {
     #[must_use]
     pub fn coverage(&self, set: &ReplicaSet) -> Coverage {
         let has_node = |layout: &Layout| {
-            let mut nodes = layout.nodes().iter();
-            nodes.any(|node| set.covers(&node.region) && !self.is_dead(node.id))
+            let (mut nodes, present) = (layout.nodes().iter(), layout.replication(set));
+            nodes.any(|node| present.covers(&node.region) && !self.is_dead(node.id))
         };
         if has_node(self.newest()) {
             Coverage::Covered
@@ -42,8 +42,8 @@ impl LiveLayouts {
 pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let quoted = buckets.into_iter().map(|b| format!("'{}'", b.as_ref()));
     format!(
-        "the new layout has no node in the regions of {}: apply a layout with a node there, or \
-         export and drop these buckets",
+        "the new layout has no node in the regions of {}: apply a layout with a node there, give \
+         their replica sets another region, or export and drop these buckets",
         Vec::from_iter(quoted).join(", ")
     )
 }

@@ -13,6 +13,7 @@ use crate::overload::Overload;
 use crate::redis_traffic::RedisTraffic;
 use crate::regions::RegionLink;
 use crate::repair::MaintenanceStatus;
+use crate::replica_sets::SetStatus;
 
 /// The size of the writes that may wait for a node's disk, in bytes. Beyond it, the node refuses
 /// writes as overloaded. With much less, a burst of the largest values would be refused on healthy
@@ -56,6 +57,11 @@ pub struct Explanation {
     pub siblings: Vec<String>,
     /// Microseconds from acceptance to the answer.
     pub elapsed_us: u64,
+    /// The name of the bucket's replica set.
+    pub replica_set: String,
+    /// The home region of that set, which has its write owners. Absent if the set has only one
+    /// region.
+    pub home: Option<String>,
 }
 
 /// What one replica did for a request.
@@ -193,6 +199,9 @@ pub struct NodeStatus {
     /// The first few buckets [without replicas](crate::Coverage::NoReplicas).
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub uncovered_buckets: Vec<String>,
+    /// What it stores of each replica set.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub sets: Vec<SetStatus>,
 }
 
 /// How fast a node copies the data that a layout change gives it, in bytes per second.

@@ -1,17 +1,18 @@
 //! Messages for topology changes. A *layout* is one version of the map from partitions to nodes.
 //! Nodes choose the next layout by Paxos, and exchange the progress of the rebalance.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use crdts::CvRDT as _;
-use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_ring::{Alteration, Layout, NodeId, NodeSpec, ReplicaSetId, Replication};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
 use crate::node_set::NodeSet;
+use crate::replica_sets::NamedSet;
 
 /// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
 /// of these by taking the union.
@@ -322,6 +323,9 @@ pub struct ApplyLayout {
     /// The level to which the cluster rises. Everything else must stay as it is. `None` keeps the
     /// level.
     pub level: Option<u32>,
+    /// The replica sets whose replication changes. All others keep theirs.
+    #[cfg_attr(test, proptest(strategy = "few_of(alteration())"))]
+    pub alterations: Vec<Alteration>,
 }
 
 /// What a node knows about layouts, for operators.
@@ -336,6 +340,10 @@ pub struct KnownLayouts {
     /// last one is the latest layout.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub history: Vec<PastLayout>,
+    /// The replica sets that have buckets, ascending by name. `default` and `quorate.cluster` are
+    /// always among them.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub sets: Vec<NamedSet>,
 }
 
 /// A layout that a node has used.
@@ -354,6 +362,9 @@ pub struct PastLayout {
     pub dead: BTreeSet<NodeId>,
     /// Its level.
     pub level: u32,
+    /// See [`Layout::altered_sets`].
+    #[cfg_attr(test, proptest(strategy = "altered_sets()"))]
+    pub altered_sets: BTreeMap<ReplicaSetId, Replication>,
 }
 
 impl PastLayout {

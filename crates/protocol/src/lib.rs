@@ -38,6 +38,7 @@ mod quorum_timeout;
 mod redis_traffic;
 mod regions;
 mod repair;
+mod replica_sets;
 mod request;
 mod retry;
 mod trace;
@@ -110,6 +111,7 @@ pub use repair::{
     KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired, Work,
     WorkProgress,
 };
+pub use replica_sets::{ErasureStage, NAMED_SETS_MAX, NamedSet, SetStatus};
 pub use request::{
     BUCKET_BYTES_MAX, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Request,
     SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, VALUE_BYTES_MAX,

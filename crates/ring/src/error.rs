@@ -28,6 +28,39 @@ pub enum LayoutError {
     /// A replica set has a list of regions, but the list is empty.
     #[error("a replica set that names its regions must name at least one")]
     NoRegions,
+    /// An alteration names a region that has no nodes.
+    #[error("there is no region '{region}': the new layout has {}", .known.join(", "))]
+    UnknownRegion {
+        /// The region, shortened for printing.
+        region: String,
+        /// The regions that have nodes, sorted.
+        known: Vec<String>,
+    },
+    /// The home region of a replica set is not among its regions.
+    #[error("the home region '{0}' has no copies: add it to the regions of the replica set")]
+    HomeWithoutCopies(String),
+    /// An alteration raises `n` above the number of machines in a region.
+    #[error("n={n} is more than the number of machines in region '{region}', which is {machines}")]
+    TooFewMachines {
+        /// The wanted number of copies.
+        n: u8,
+        /// The region.
+        region: String,
+        /// Its number of machines.
+        machines: usize,
+    },
+    /// An alteration is for the replica set of the cluster's own bucket.
+    #[error("the replica set 'quorate.cluster' cannot be altered, because every region needs it")]
+    ClusterSetAltered,
+    /// An alteration gives a linearizable replica set all regions.
+    #[error("a linearizable replica set must name its regions")]
+    LinearizableInAllRegions,
+    /// More than [`ALTERED_SETS_MAX`](crate::ALTERED_SETS_MAX) replica sets were altered.
+    #[error(
+        "the cluster has reached its limit of {max} altered replica sets: alter one of these",
+        max = crate::ALTERED_SETS_MAX
+    )]
+    TooManyAlteredSets,
     /// A layout has no nodes.
     #[error("a layout needs at least one node")]
     NoNodes,

@@ -1,4 +1,5 @@
-use crate::ids::{ClusterId, NodeId};
+use crate::ids::{ClusterId, NodeId, ReplicaSetId};
+use crate::replication::Replication;
 use crate::spec::NodeSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,4 +17,10 @@ pub(crate) struct Form {
     pub(crate) nodes: Vec<NodeSpec>,
     /// For each region, the ordered list of replicas of each partition.
     pub(crate) replica_lists: BTreeMap<String, Vec<Vec<NodeId>>>,
+    /// The regions, the oldest first. Missing ones follow in the order of their first nodes.
+    #[serde(default)]
+    pub(crate) regions_by_age: Vec<String>,
+    /// The replication of each replica set that was altered.
+    #[serde(default)]
+    pub(crate) altered_sets: BTreeMap<ReplicaSetId, Replication>,
 }

@@ -5,6 +5,7 @@ use crate::error::LayoutError;
 use crate::form::Form;
 use crate::ids::{ClusterId, NodeId, Partition};
 use crate::machines;
+use crate::replication::{Alteration, ReplicationTable};
 use crate::ring::Ring;
 use crate::spec::{self, LayoutSpec, NodeSpec};
 use serde::{Deserialize, Serialize};
@@ -37,13 +38,14 @@ pub struct Layout {
     nodes: Arc<[NodeSpec]>,
     /// One ring for each region that has nodes, sorted by name.
     rings: Arc<[Ring]>,
+    table: Arc<ReplicationTable>,
 }
 
 /// A node's load in a layout, summed over all partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Partitions of which the node has a replica. This is what a bucket with the layout's number
-    /// of copies stores on it.
+    /// Partitions of which the node has a replica. This is what a bucket stores on it that has as
+    /// many copies as the lists of its region.
     pub replicas: u32,
     /// Partitions in whose list the node is the first of its region. This is what a bucket with one
     /// copy stores on it.
@@ -62,9 +64,18 @@ impl Layout {
     pub fn first(cluster: ClusterId, spec: LayoutSpec) -> Result<Layout, LayoutError> {
         spec.check()?;
         let nodes = spec::sorted_nodes(spec.nodes)?;
-        let layout =
-            Layout::assign_replicas(1, cluster, spec.partitions, spec.replicas, nodes, None);
-        Ok(layout.with_level(spec.level))
+        let unassigned = Layout {
+            digest: [0; 32],
+            version: 1,
+            level: spec.level,
+            cluster,
+            partitions: spec.partitions,
+            replicas: spec.replicas,
+            table: Arc::new(ReplicationTable::default().for_nodes(&nodes)),
+            nodes: nodes.into(),
+            rings: Arc::default(),
+        };
+        Ok(unassigned.assign_replicas(None))
     }
 
     /// Creates the next layout, for a cluster that consists of `nodes`. The version is one higher.
@@ -81,18 +92,32 @@ impl Layout {
     /// A [`LayoutError`] if a node is invalid, or [`LayoutError::Version`] if there is no next
     /// version. This layout is unchanged.
     pub fn next(&self, nodes: Vec<NodeSpec>) -> Result<Layout, LayoutError> {
+        self.next_altered(nodes, &[])
+    }
+
+    /// Like [`Layout::next`], and also changes the replication of replica sets.
+    ///
+    /// The lists of a region are as long as the greatest `n` of its altered sets, and at least as
+    /// long as [`Layout::replicas`]. So the copies of an altered set are balanced, and spread over
+    /// the zones. Lists grow and shrink at their ends, which sets with fewer copies do not use.
+    ///
+    /// # Errors
+    ///
+    /// As [`Layout::next`], and a [`LayoutError`] if an alteration is impossible with these nodes.
+    pub fn next_altered(
+        &self,
+        nodes: Vec<NodeSpec>,
+        alterations: &[Alteration],
+    ) -> Result<Layout, LayoutError> {
         let version = self.next_version()?;
         let nodes = spec::sorted_nodes(nodes)?;
-        let (partitions, replicas) = (self.partitions, self.replicas);
-        let layout = Layout::assign_replicas(
+        let unassigned = Layout {
             version,
-            self.cluster,
-            partitions,
-            replicas,
-            nodes,
-            Some(self),
-        );
-        Ok(layout.with_level(self.level))
+            table: Arc::new(self.next_table(&nodes, alterations)?),
+            nodes: nodes.into(),
+            ..self.clone()
+        };
+        Ok(unassigned.assign_replicas(Some(self)))
     }
 
     /// Creates the next layout, with the same nodes and replicas at another level.
@@ -113,38 +138,23 @@ impl Layout {
         next.ok_or(LayoutError::Version(self.version))
     }
 
-    /// Assigns every region's replicas. The arguments are already validated. The result has no
-    /// level and no digest yet.
-    fn assign_replicas(
-        version: u64,
-        cluster: ClusterId,
-        partitions: u16,
-        replicas: u8,
-        nodes: Vec<NodeSpec>,
-        previous: Option<&Layout>,
-    ) -> Layout {
+    /// Assigns every region's replicas, and computes the digest. All other fields are valid.
+    fn assign_replicas(mut self, previous: Option<&Layout>) -> Layout {
         let mut rings = Vec::new();
-        for (region, machines) in machines::by_region(&nodes) {
+        for (region, machines) in machines::by_region(&self.nodes) {
+            let replicas = usize::from(self.replicas.max(self.table.n_max_in(region)));
             let before = previous.and_then(|layout| Some((layout, layout.ring(region)?)));
             let before = before.map_or_else(Vec::new, |(layout, ring)| {
                 let id = |&at: &u16| layout.nodes[usize::from(at)].id;
-                let lists = ring.lists();
-                lists.map(|list| list.iter().map(id).collect()).collect()
+                let kept = |list: &[u16]| list.iter().take(replicas).map(id).collect();
+                ring.lists().map(kept).collect()
             });
-            let (partitions, replicas) = (usize::from(partitions), usize::from(replicas));
-            let lists = machines::assign(&nodes, &machines, partitions, replicas, &before);
+            let partitions = usize::from(self.partitions);
+            let lists = machines::assign(&self.nodes, &machines, partitions, replicas, &before);
             rings.push(Ring::new(region, &machines, &lists));
         }
-        Layout {
-            digest: [0; 32],
-            version,
-            level: 0,
-            cluster,
-            partitions,
-            replicas,
-            nodes: nodes.into(),
-            rings: rings.into(),
-        }
+        self.rings = rings.into();
+        self.with_digest()
     }
 
     /// Sets the level, and with it the digest.
@@ -180,7 +190,8 @@ impl Layout {
         partition.0 < self.partitions
     }
 
-    /// The number of copies in each region that the lists contain, if it has enough machines.
+    /// The number of copies in each region that the lists contain, if it has enough machines. The
+    /// lists are longer if an altered replica set needs that.
     pub fn replicas(&self) -> u8 {
         self.replicas
     }
@@ -284,8 +295,27 @@ impl Layout {
                 hasher.update(&self.nodes[usize::from(at)].id.0.to_be_bytes());
             }
         }
+        if self.table.regions.len() > 1 {
+            for region in &self.table.regions {
+                text(&mut hasher, region);
+            }
+        }
+        for (set, row) in &self.table.rows {
+            let regions = row.regions.as_deref().unwrap_or_default();
+            hasher.update(&set.0.to_be_bytes());
+            hasher.update(&[row.n, u8::from(row.regions.is_some())]);
+            hasher.update(&(regions.len() as u64).to_be_bytes());
+            for region in regions {
+                text(&mut hasher, region);
+            }
+            text(&mut hasher, row.home.as_deref().unwrap_or_default());
+        }
         self.digest = *hasher.finalize().as_bytes();
         self
+    }
+
+    pub(crate) fn table(&self) -> &ReplicationTable {
+        &self.table
     }
 
     pub(crate) fn rings(&self) -> &[Ring] {
@@ -334,8 +364,13 @@ impl TryFrom<Form> for Layout {
             let lists = checked_lists(region, &nodes, partitions, lists)?;
             rings.push(Ring::new(region, machines, &lists));
         }
+        let table = ReplicationTable {
+            regions: form.regions_by_age,
+            rows: form.altered_sets,
+        };
         let layout = Layout {
             digest: [0; 32],
+            table: Arc::new(table.checked()?.for_nodes(&nodes)),
             version: form.version,
             level: form.level,
             cluster: form.cluster,
@@ -436,6 +471,8 @@ impl From<Layout> for Form {
             replicas: layout.replicas,
             nodes: layout.nodes.to_vec(),
             replica_lists,
+            regions_by_age: layout.table.regions.clone(),
+            altered_sets: layout.table.rows.clone(),
         }
     }
 }

@@ -11,6 +11,7 @@
 //! A layout is an immutable value. It depends only on its inputs, and not on their order, so every
 //! machine computes the same one. Layouts are numbered. When the cluster changes, [`Layout::next`]
 //! makes a new layout that moves as few replicas as the balance allows. [`diff`] lists what moved.
+//! [`Layout::next_altered`] also changes the [`Replication`] of replica sets.
 //!
 //! ```
 //! use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet};
@@ -73,6 +74,7 @@ mod losses;
 mod machines;
 mod preference;
 mod replica_set;
+mod replication;
 mod ring;
 mod shares;
 mod spec;
@@ -83,7 +85,10 @@ pub use ids::{ClusterId, NodeId, Partition, ReplicaSetId};
 pub use layout::{Layout, Load, key_hash};
 pub use losses::Losses;
 pub use preference::Preference;
-pub use replica_set::{MAX_COPIES, ReplicaSet};
+pub use replica_set::{
+    CLUSTER_SET_NAME, DEFAULT_SET_NAME, MAX_COPIES, ReplicaSet, is_given_set_name,
+};
+pub use replication::{ALTERED_SETS_MAX, Alteration, Replication};
 pub use spec::{
     DEFAULT_PARTITIONS, DEFAULT_REPLICAS, LayoutSpec, MAX_NODES, MAX_PARTITIONS, NodeSpec,
 };

@@ -3,14 +3,15 @@
 use crate::ids::{NodeId, Partition};
 use crate::layout::Layout;
 use crate::replica_set::ReplicaSet;
+use crate::replication::Replication;
 use crate::ring::Ring;
 
 /// The nodes for the keys of a partition and a replica set. Together the two lists contain every
 /// node of the layout exactly once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Preference {
-    /// The nodes that own the data. Regions are in the order of their names. Each region of the set
-    /// has `n` primaries on different machines, or one on each machine.
+    /// The nodes that own the data. The home region comes first, and the others follow by age.
+    /// Each region of the set has `n` primaries on different machines, or one on each machine.
     pub primaries: Vec<NodeId>,
     /// All other nodes, in the order in which they replace a primary that is down. The nodes of the
     /// set's regions come first, then those of other regions. In each of these two parts the
@@ -26,16 +27,25 @@ impl Layout {
     ///
     /// If the layout does not have that partition.
     pub fn primaries(&self, partition: Partition, set: &ReplicaSet) -> Vec<NodeId> {
-        let partition = self.index(partition);
-        let inside = self.rings().iter().filter(|ring| set.covers(&ring.region));
-        let first =
-            inside.flat_map(|ring| &ring.order(partition)[..ring.machines.min(set.n.into())]);
+        let (partition, present) = (self.index(partition), self.replication(set));
+        let n = usize::from(present.n);
+        let inside = self.rings_of(&present);
+        let first = inside.flat_map(|ring| &ring.order(partition)[..ring.machines.min(n)]);
         first.map(|at| self.nodes()[usize::from(*at)].id).collect()
+    }
+
+    /// The rings of the regions with copies: that of the home region, and then the others by age.
+    fn rings_of<'a>(&'a self, present: &'a Replication) -> impl Iterator<Item = &'a Ring> {
+        let home = present.home.as_ref();
+        let others = self.regions_by_age().iter();
+        let others = others.filter(move |region| Some(*region) != home && present.covers(region));
+        let regions = home.into_iter().chain(others);
+        regions.filter_map(|region| self.ring(region))
     }
 
     /// The preference list of a partition for buckets with this replica set.
     ///
-    /// If `n` is at most the layout's replicas, the primaries of a region are the first `n` nodes
+    /// If `n` is at most the length of the lists, the primaries of a region are the first `n` nodes
     /// of the partition's list. If it is greater, the list is extended. First come the nodes on the
     /// lists of the following partitions, clockwise, and last the nodes without a replica, by id.
     /// The extension has distinct machines, but is neither spread over zones nor balanced. A region
@@ -48,18 +58,13 @@ impl Layout {
     /// If the layout does not have that partition.
     pub fn preference(&self, partition: Partition, set: &ReplicaSet) -> Preference {
         let primaries = self.primaries(partition, set);
-        let partition = self.index(partition);
-        let (inside, outside): (Vec<&Ring>, Vec<&Ring>) = self
-            .rings()
-            .iter()
-            .partition(|ring| set.covers(&ring.region));
-
+        let (partition, present) = (self.index(partition), self.replication(set));
+        let n = usize::from(present.n);
         let id = |at: &u16| self.nodes()[usize::from(*at)].id;
-        let rest = inside
-            .iter()
-            .map(|ring| &ring.order(partition)[ring.machines.min(set.n.into())..]);
-        let rest: Vec<&[u16]> = rest.collect();
-        let outside = outside.iter().map(|ring| ring.order(partition)).collect();
+        let rest = self.rings_of(&present);
+        let rest = Vec::from_iter(rest.map(|ring| &ring.order(partition)[ring.machines.min(n)..]));
+        let outside = self.rings().iter().filter(|r| !present.covers(&r.region));
+        let outside = outside.map(|ring| ring.order(partition)).collect();
 
         let mut fallbacks = Vec::with_capacity(self.nodes().len() - primaries.len());
         for orders in [rest, outside] {

@@ -8,26 +8,46 @@ use serde::{Deserialize, Serialize};
 /// replicas.
 pub const MAX_COPIES: u8 = 32;
 
-/// Which nodes of a partition hold a bucket's keys: `n` copies in each of these regions.
+/// The name of the replica set of buckets that no client has created.
+pub const DEFAULT_SET_NAME: &str = "default";
+
+/// The name of the replica set of the cluster's own bucket.
+pub const CLUSTER_SET_NAME: &str = "quorate.cluster";
+
+/// The prefix of the names of sets that no client has named.
+const UNNAMED_PREFIX: &str = "auto-";
+
+/// Whether a client has chosen this name of a replica set, or may choose it.
+#[must_use]
+pub fn is_given_set_name(name: &str) -> bool {
+    name != DEFAULT_SET_NAME && !name.starts_with(UNNAMED_PREFIX) && !name.starts_with("quorate.")
+}
+
+/// The identity of a replica set: a group of buckets that have the same replicas, like a keyspace
+/// in Cassandra. It has the *initial* `n` and regions. [`Layout::replication`] gives the present
+/// ones.
 ///
-/// Buckets with equal replica sets share their replicas, and so share clocks, Merkle trees and
-/// tombstones. Buckets with different sets share none of them. Otherwise a replica's clock would
-/// have gaps for data that was never sent to it.
+/// Buckets of one set share clocks, Merkle trees and tombstones. Buckets of different sets share
+/// none of them. Otherwise a replica's clock would have gaps for data that was never sent to it.
 ///
-/// The fields are public for reading. Only [`ReplicaSet::new`] creates a set, also when one is
-/// deserialised.
+/// [`ReplicaSet::new`] and [`ReplicaSet::named`] validate a set, also when one is deserialised.
+///
+/// [`Layout::replication`]: crate::Layout::replication
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Form", into = "Form")]
 #[non_exhaustive]
 pub struct ReplicaSet {
-    /// Copies in each region, from 1 to [`MAX_COPIES`]. A region with fewer nodes has one copy on
-    /// each node.
+    /// The initial number of copies in each region, from 1 to [`MAX_COPIES`].
     pub n: u8,
-    /// The regions: sorted, distinct, at least one. `None` means every region of the layout.
+    /// The initial regions: sorted, distinct, at least one. `None` means every region.
     pub regions: Option<Vec<String>>,
     /// Whether its buckets are linearizable. Such a set has the same nodes as the ordinary set with
     /// the same `n` and regions, but its own vnodes.
     pub is_linearizable: bool,
+    /// The name that a client has given it.
+    pub name: Option<String>,
+    /// Tells it from earlier sets that began with the same properties, and were altered since.
+    pub salt: u16,
 }
 
 /// The serialised form: the same fields, not yet validated.
@@ -36,8 +56,12 @@ pub struct ReplicaSet {
 struct Form {
     n: u8,
     regions: Option<Vec<String>>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     is_linearizable: bool,
+    #[serde(default)]
+    name: Option<String>,
+    #[serde(default)]
+    salt: u16,
 }
 
 impl ReplicaSet {
@@ -51,23 +75,62 @@ impl ReplicaSet {
     /// list, and [`LayoutError::Text`] for an invalid region name.
     pub fn new(n: u8, regions: Option<Vec<String>>) -> Result<ReplicaSet, LayoutError> {
         spec::check_copies(n)?;
-        let regions = match regions {
-            None => None,
-            Some(names) if names.is_empty() => return Err(LayoutError::NoRegions),
-            Some(mut names) => {
-                for name in &names {
-                    spec::check_name("region", name)?;
-                }
-                names.sort_unstable();
-                names.dedup();
-                Some(names)
-            }
-        };
         Ok(ReplicaSet {
             n,
-            regions,
+            regions: checked_regions(regions)?,
             is_linearizable: false,
+            name: None,
+            salt: 0,
         })
+    }
+
+    /// The set of the cluster's own bucket: `n` copies in every region. It is never altered.
+    ///
+    /// # Errors
+    ///
+    /// [`LayoutError::Copies`] if `n` is out of bounds.
+    pub fn of_cluster(n: u8) -> Result<ReplicaSet, LayoutError> {
+        ReplicaSet::new(n, None)?.named(Some(CLUSTER_SET_NAME))
+    }
+
+    /// Whether this is the set of the cluster's own bucket.
+    #[must_use]
+    pub fn is_of_cluster(&self) -> bool {
+        self.name.as_deref() == Some(CLUSTER_SET_NAME)
+    }
+
+    /// The set with the same properties and this name.
+    ///
+    /// # Errors
+    ///
+    /// [`LayoutError::Text`] unless the name has 1 to 63 letters, digits, `-`, `_` and `.`.
+    pub fn named(mut self, name: Option<&str>) -> Result<ReplicaSet, LayoutError> {
+        if let Some(name) = name {
+            spec::check_name("replica set", name)?;
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+            if name.starts_with('-') || !name.chars().all(is_allowed) {
+                return Err(LayoutError::Text {
+                    what: "replica set",
+                    text: name.to_owned(),
+                    reason: "may have only letters, digits, '-', '_' and '.', and no leading '-'",
+                });
+            }
+        }
+        self.name = name.map(str::to_owned);
+        Ok(self)
+    }
+
+    /// The name by which operators know the set: the given one, `default`, or `auto-` and the first
+    /// digits of its id. `default_n` is the initial `n` of the set `default`.
+    #[must_use]
+    pub fn display_name(&self, default_n: u8) -> String {
+        if let Some(name) = &self.name {
+            name.clone()
+        } else if ReplicaSet::new(default_n, None).is_ok_and(|default| default == *self) {
+            DEFAULT_SET_NAME.to_owned()
+        } else {
+            format!("{UNNAMED_PREFIX}{:08x}", self.id().0 >> 32)
+        }
     }
 
     /// The set's id: the first 8 bytes, big endian, of the blake3 hash of its canonical encoding.
@@ -75,7 +138,8 @@ impl ReplicaSet {
     /// The id is part of stored keys and of messages, so it never changes for a given set. The
     /// encoding is the text `quorate replica set 1`, then `n`, and then 0 if the set has all
     /// regions. Otherwise, 1 follows, and each region as its length (one byte) and text. A
-    /// linearizable set ends with another 0.
+    /// linearizable set has another 0. If the set has a name or a salt, 255 follows, the salt (two
+    /// bytes, big endian), and the name.
     pub fn id(&self) -> ReplicaSetId {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"quorate replica set 1");
@@ -89,18 +153,33 @@ impl ReplicaSet {
         if self.is_linearizable {
             hasher.update(&[0]);
         }
+        if self.name.is_some() || self.salt > 0 {
+            hasher.update(&[u8::MAX]);
+            hasher.update(&self.salt.to_be_bytes());
+            hasher.update(self.name.as_deref().unwrap_or_default().as_bytes());
+        }
         let mut first = [0; 8];
         first.copy_from_slice(&hasher.finalize().as_bytes()[..8]);
         ReplicaSetId(u64::from_be_bytes(first))
     }
+}
 
-    /// Whether the set has copies in this region.
-    pub fn covers(&self, region: &str) -> bool {
-        match &self.regions {
-            None => true,
-            Some(names) => names.iter().any(|name| name == region),
-        }
+/// Sorts the regions of a set, and removes duplicates.
+pub(crate) fn checked_regions(
+    regions: Option<Vec<String>>,
+) -> Result<Option<Vec<String>>, LayoutError> {
+    let Some(mut names) = regions else {
+        return Ok(None);
+    };
+    if names.is_empty() {
+        return Err(LayoutError::NoRegions);
     }
+    for name in &names {
+        spec::check_name("region", name)?;
+    }
+    names.sort_unstable();
+    names.dedup();
+    Ok(Some(names))
 }
 
 impl TryFrom<Form> for ReplicaSet {
@@ -109,7 +188,8 @@ impl TryFrom<Form> for ReplicaSet {
     fn try_from(form: Form) -> Result<ReplicaSet, LayoutError> {
         Ok(ReplicaSet {
             is_linearizable: form.is_linearizable,
-            ..ReplicaSet::new(form.n, form.regions)?
+            salt: form.salt,
+            ..ReplicaSet::new(form.n, form.regions)?.named(form.name.as_deref())?
         })
     }
 }
@@ -120,6 +200,8 @@ impl From<ReplicaSet> for Form {
             n: set.n,
             regions: set.regions,
             is_linearizable: set.is_linearizable,
+            name: set.name,
+            salt: set.salt,
         }
     }
 }
@@ -137,7 +219,6 @@ mod tests {
         let set = ReplicaSet::new(3, regions(&["us", "eu", "us"])).unwrap();
         assert_eq!(set.regions, regions(&["eu", "us"]));
         assert_eq!(set, ReplicaSet::new(3, regions(&["eu", "us"])).unwrap());
-        assert!(set.covers("us") && !set.covers("ap"));
     }
 
     #[test]

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
 use quorate_protocol::{Coverage, Refusal, VnodeId};
-use quorate_ring::{Layout, Losses, NodeId, NodeSpec, Partition, ReplicaSet, ReplicaSetId};
+use quorate_ring::{
+    Layout, Losses, NodeId, NodeSpec, Partition, ReplicaSet, ReplicaSetId, Replication,
+};
 
 use crate::cluster::layouts::Layouts;
 use crate::cluster::quorum::{ReplicaNode, left_of};
@@ -15,14 +17,15 @@ use crate::cluster::quorum::{ReplicaNode, left_of};
 pub(crate) struct Placement {
     set: ReplicaSet,
     id: ReplicaSetId,
+    /// The replication of the set in each live layout, the latest last.
+    replications: Vec<Replication>,
     by_partition: Vec<PartitionReplicas>,
     /// The partitions of which this node is a replica, ascending.
     own: Vec<Partition>,
     nodes: Nodes,
     /// The region of this node, as a number.
     region: u16,
-    /// Whether this node may store data of the replica set. It may not if the set names only other
-    /// regions.
+    /// See [`Placement::may_store`].
     may_store: bool,
     coverage: Coverage,
 }
@@ -77,10 +80,17 @@ impl Nodes {
         }
     }
 
-    fn is_covered(&self, node: NodeId, set: &ReplicaSet) -> bool {
+    fn is_covered(&self, node: NodeId, replications: &[Replication]) -> bool {
         let spec = self.layouts.node(node);
-        spec.is_none_or(|spec| set.covers(&spec.region))
+        let mut live = self.layouts.writing().zip(replications);
+        spec.is_none_or(|spec| live.any(|(layout, one)| has_copies_in(layout, one, &spec.region)))
     }
+}
+
+/// Whether a region has copies of a set with this replication. "All regions" does not include a
+/// region that joins with a later layout, because that layout may keep the set out of it.
+pub(crate) fn has_copies_in(layout: &Layout, replication: &Replication, region: &str) -> bool {
+    replication.covers(region) && layout.regions().any(|with_nodes| with_nodes == region)
 }
 
 impl Placement {
@@ -123,12 +133,14 @@ impl Placement {
             }
         };
         let partitions = (0..layouts.partitions()).map(Partition);
+        let replications = Vec::from_iter(layouts.writing().map(|l| l.replication(set)));
         let mut placement = Placement {
             id: set.id(),
             by_partition: partitions.clone().map(replicas_of).collect(),
             own: Vec::new(),
             region: nodes.replica(me).region,
-            may_store: nodes.is_covered(me, set),
+            may_store: nodes.is_covered(me, &replications),
+            replications,
             coverage: layouts.known().coverage(set),
             set: set.clone(),
             nodes,
@@ -250,7 +262,7 @@ impl Placement {
             {
                 let machine = machine_of(node);
                 if nodes.stays(node)
-                    && nodes.is_covered(node, &self.set)
+                    && nodes.is_covered(node, &self.replications)
                     && machines.insert(machine)
                 {
                     let is_own = machine == machine_of(*me);
@@ -297,6 +309,16 @@ impl Placement {
         &self.set
     }
 
+    /// The replication of the set in the latest layout.
+    pub(crate) fn replication(&self) -> &Replication {
+        self.replications.last().expect("one layout is live")
+    }
+
+    /// Whether the set names its regions in some live layout.
+    pub(crate) fn names_regions(&self) -> bool {
+        self.replications.iter().any(|one| one.regions.is_some())
+    }
+
     /// Whether the buckets of the replica set are linearizable.
     pub(crate) fn is_linearizable(&self) -> bool {
         self.set.is_linearizable
@@ -312,7 +334,7 @@ impl Placement {
         if self.coverage == Coverage::NoReplicas {
             return Err(Refusal::NoReplicas(format!(
                 "bucket '{bucket}' has no replicas, because the cluster has no node in its regions \
-                 ({}): add a node there, or drop the bucket",
+                 ({}): add a node there, alter its replica set, or drop the bucket",
                 self.regions_text()
             )));
         }
@@ -333,7 +355,8 @@ impl Placement {
     }
 
     fn regions_text(&self) -> String {
-        self.set.regions.as_deref().unwrap_or_default().join(", ")
+        let regions = self.replication().regions.as_deref();
+        regions.unwrap_or_default().join(", ")
     }
 
     /// What this replica set loses if these nodes of a layout are gone for good.
@@ -367,14 +390,14 @@ impl Placement {
     }
 
     /// Whether this node may store data of the replica set, as a primary or as a fallback. It may
-    /// not if the replica set names only other regions.
+    /// not if the replica set names only other regions in all live layouts.
     pub(crate) fn may_store(&self) -> bool {
         self.may_store
     }
 
-    /// Whether nodes of this region may store data of the replica set.
+    /// Whether nodes of this region may store data of the replica set in some live layout.
     pub(crate) fn stores_in(&self, region: &str) -> bool {
-        self.set.covers(region)
+        self.replications.iter().any(|one| one.covers(region))
     }
 }
 
@@ -427,6 +450,7 @@ mod tests {
             options: &options,
             session: None,
             origin: None,
+            homes: &[],
         };
         let state = |needed: &crate::cluster::quorum::QuorumSpec, yes: &[u64]| {
             needed.quorum_state(|n| yes.contains(&n.0), |_| false)

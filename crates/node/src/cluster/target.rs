@@ -19,6 +19,9 @@ pub(crate) struct Target {
     pub(crate) policy: Arc<Policy>,
     /// Set if the local quorums of the request do not refer to this node's region.
     pub(crate) origin: Option<Origin>,
+    /// Set if the request has one write owner for all regions, and no consensus: the result of
+    /// [`NodeContext::other_homes`](crate::context::NodeContext::other_homes).
+    pub(crate) homes: Option<Vec<u16>>,
 }
 
 /// The node that got a client's request, in a region without copies of the key.
@@ -31,6 +34,22 @@ pub(crate) struct Origin {
 }
 
 impl Target {
+    /// The other home regions whose majorities the request needs.
+    pub(crate) fn homes(&self) -> &[u16] {
+        self.homes.as_deref().unwrap_or_default()
+    }
+
+    /// Whether this node is the owner although the home region is up. The latest exclusive write
+    /// may then be only in the home region.
+    pub(crate) fn is_away_from_home(&self) -> bool {
+        let readers = self
+            .policy
+            .placement
+            .readers_with_dead(self.vnode.partition);
+        let home = readers.first().map(|first| first.region);
+        home.is_some_and(|home| self.homes().contains(&home))
+    }
+
     pub(crate) fn key_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.key.as_bytes())
     }

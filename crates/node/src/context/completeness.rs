@@ -185,7 +185,12 @@ impl NodeContext {
     pub(crate) fn on_new_set(&mut self, set: ReplicaSetId) {
         self.update_staying_vnodes();
         let me = self.config.me;
-        let has_lost_state = self.replica.losses() > 0;
+        // The cluster's own set is new at its first write, which may come long after a loss. If the
+        // set had data before the loss, the comparison of bucket tables would have shown it.
+        let placement = self.buckets.placement(set);
+        let is_first_write = placement.is_some_and(|p| p.replica_set().is_of_cluster())
+            && self.has_compared_tables();
+        let has_lost_state = self.replica.losses() > 0 && !is_first_write;
         let change = self.layouts.change();
         if has_lost_state || change.is_some_and(|c| !c.bootstrapped.contains(&me)) {
             let mut own = self.own_vnodes();

@@ -88,6 +88,7 @@ impl NodeContext {
                 nodes: layout.nodes().to_vec(),
                 dead,
                 level: layout.level(),
+                altered_sets: layout.altered_sets().clone(),
             };
             meta::put_past_layout(&past, batch);
         };
@@ -125,12 +126,14 @@ impl NodeContext {
                 nodes: first.nodes().to_vec(),
                 dead: BTreeSet::new(),
                 level: first.level(),
+                altered_sets: first.altered_sets().clone(),
             });
         }
         Ok(KnownLayouts {
             node: self.name_of(self.config.me),
             live: self.layouts.known().clone(),
             history,
+            sets: self.buckets.named_sets(),
         })
     }
 

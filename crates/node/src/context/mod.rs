@@ -358,6 +358,7 @@ impl NodeContext {
             vnode: policy.placement.vnode(partition),
             policy,
             origin: None,
+            homes: None,
         }
     }
 

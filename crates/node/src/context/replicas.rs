@@ -15,6 +15,7 @@ use quorate_ring::{NodeId, ReplicaSetId};
 
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
+use crate::replica::merkle::sums::is_own_bucket;
 use crate::time::Time;
 
 impl NodeContext {
@@ -68,7 +69,23 @@ impl NodeContext {
             && !self
                 .neighbours(target.vnode)
                 .any(|node| self.is_in_contact(node));
-        !is_first || is_cut_off || self.may_be_behind(target.vnode)
+        !is_first || is_cut_off || target.is_away_from_home() || self.may_be_behind(target.vnode)
+    }
+
+    /// The home regions of a key in the live layouts, as numbers. Leaves out this node's region,
+    /// and each region in which no majority of the replicas is up.
+    ///
+    /// An owner's quorums include a majority of each of them. So while a home region moves, the
+    /// owners in both regions read each other's writes.
+    pub(crate) fn other_homes(&self, target: &Target) -> Vec<u16> {
+        let placement = &target.policy.placement;
+        let homes = placement.writers(target.vnode.partition).filter_map(|all| {
+            let home = all.first()?.region;
+            let at_home = all.iter().take_while(|replica| replica.region == home);
+            let up = at_home.clone().filter(|r| !r.is_dead && self.is_up(r.node));
+            (home != placement.region() && up.count() > at_home.count() / 2).then_some(home)
+        });
+        homes.collect()
     }
 
     /// The pair of replicas that was compared longest ago, for `quorate status`.
@@ -101,9 +118,20 @@ impl NodeContext {
         })
     }
 
+    /// Refuses a read of the cluster's own bucket, if this node has lost state and may not know yet
+    /// that the bucket is in use. Its vnodes are marked as incomplete only from then on.
+    pub(crate) fn check_knows_use_of(&self, bucket: BucketId) -> Result<(), Refusal> {
+        if self.has_compared_tables() || self.replica.losses() == 0 || !is_own_bucket(bucket) {
+            return Ok(());
+        }
+        let why = "it has lost state, and has not compared its bucket table yet";
+        Err(Refusal::Recovering(why.to_owned()))
+    }
+
     /// Whether this node may serve a request for a vnode. If the request is about the vnode's own
     /// records, this node must be one of its replicas. If it is about hints, this node must not be
-    /// one.
+    /// one. A region that has left the replica set stores no new hints, but still answers reads of
+    /// its hints, because a session may name their holders.
     pub(crate) fn owns_request_target(&self, request: &ReplicaRequest) -> bool {
         // For a request about hints: the replica for which they are, if the request names it.
         let (vnode, hint_for) = match request {
@@ -120,8 +148,7 @@ impl NodeContext {
         placement.is_some_and(|p| {
             vnode.partition.0 < self.layouts.partitions()
                 && !p.is_replica(vnode, self.config.me)
-                && p.may_store()
-                && hint_for.is_none_or(|replica| p.is_replica(vnode, replica))
+                && hint_for.is_none_or(|replica| p.may_store() && p.is_replica(vnode, replica))
         })
     }
 
@@ -275,10 +302,12 @@ impl NodeContext {
         let policy = self.buckets.resolve(&target.bucket).1;
         let same_set = policy.placement.set() == target.vnode.set;
         let same_kind = policy.kind == target.policy.kind;
-        (same_set && same_kind).then(|| Target {
+        let mut updated = (same_set && same_kind).then(|| Target {
             policy,
             ..target.clone()
-        })
+        })?;
+        updated.homes = target.homes.as_ref().map(|_| self.other_homes(&updated));
+        Some(updated)
     }
 
     /// Refuses a request that is not for this node in the layouts that it knows. The refusal

@@ -53,6 +53,9 @@ impl ExplainLog {
         let options = request.options().copied().unwrap_or_default();
         let terms = Terms::new(target, &options, None);
         let nodes: Vec<NodeId> = replicas.iter().map(|s| s.node).collect();
+        let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
+        let set = target.policy.placement.replica_set();
+        let home = cx.layouts.reading().replication(set).home;
         let replicas = nodes.iter();
         let explanation = Explanation {
             coordinator: name(cx.config.me).to_owned(),
@@ -65,6 +68,8 @@ impl ExplainLog {
             replicas: replicas
                 .map(|&node| replica(name(node), region(node)))
                 .collect(),
+            replica_set: cx.buckets.set_name(set),
+            home: home.filter(|_| has_several_regions),
             ..Explanation::default()
         };
         ExplainLog::new(began, explanation, &nodes)

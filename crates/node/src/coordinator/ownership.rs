@@ -27,6 +27,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::api::Event;
+use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
@@ -105,8 +106,22 @@ fn awaited_by(kind: &RequestKind) -> Option<OwnershipId> {
 /// The other replicas that may coordinate the same exclusive writes.
 fn rivals(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
     let mut nodes = cx.primaries(id.vnode);
-    nodes.retain(|node| *node != cx.config.me && (!id.is_local || cx.is_in_own_region(*node)));
+    nodes.retain(|node| *node != cx.config.me);
+    if id.is_local {
+        nodes.retain(|node| !has_separate_owner(cx, id.vnode, *node));
+    }
     nodes
+}
+
+/// Whether the region of a replica has its own owner for local conditions. It has none if it only
+/// takes the place of this node's region, because no layout then allows two owners.
+fn has_separate_owner(cx: &NodeContext, vnode: VnodeId, node: NodeId) -> bool {
+    cx.buckets.placement(vnode.set).is_some_and(|placement| {
+        let (own, other) = (placement.region(), placement.region_of(node));
+        let has = |all: &[ReplicaNode], region: u16| all.iter().any(|one| one.region == region);
+        let mut layouts = placement.writers(vnode.partition);
+        own != other && layouts.any(|all| has(all, own) && has(all, other))
+    })
 }
 
 impl Ownerships {

@@ -116,7 +116,10 @@ impl Coordinator {
         let me = cx.config.me;
         write.mark_asked(me);
         for replica in replicas.iter().filter(|s| s.node != me) {
-            let is_awaited = write.terms.needs_answer_of(replica.node);
+            // The replicas behind a relay answer only if the relay is asked to answer.
+            let mut receivers = relays.get(&replica.node).into_iter().flatten();
+            let is_awaited = write.terms.needs_answer_of(replica.node)
+                || receivers.any(|node| write.terms.needs_answer_of(*node));
             if is_awaited {
                 write.mark_asked(replica.node);
             } else {

@@ -1,9 +1,9 @@
 //! Reservations: short advisory locks that keep optimistic transactions on a hot key from starving.
 //!
-//! A script reads its key, and then writes on condition that the key is unchanged. If other clients
-//! write the key all the time, the condition never holds. So the next attempt takes a *reservation*
-//! ([`Options::reservation`](quorate_protocol::Options::reservation)): between its read and its
-//! write, the coordinator holds back all other exclusive requests for the group of the key.
+//! A script or an `update_json` reads its key, and then writes on condition that the key is
+//! unchanged. If other clients write the key all the time, the condition never holds. So the next
+//! attempt takes a [*reservation*](quorate_protocol::Options::reservation). Between its read and
+//! its write, the coordinator holds back all other exclusive requests for the group of the key.
 //!
 //! *Invariant:* a reservation is only advisory. The condition of the write is checked as always. A
 //! request that is held back has not begun, and is like one that the network has delayed.
@@ -20,14 +20,21 @@ use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Accepted, Coordinator, Timer};
 use crate::time::Time;
 
-/// The longest reservation. It is enough for a read, for scripts of 50 ms, and for the way back. If
-/// a client is lost during its reservation, the other clients of the key wait so long.
+/// The longest reservation within a region. It is enough for a read, for scripts of 50 ms, and for
+/// the way back. If a client is lost during its reservation, the other clients of the key wait so
+/// long.
 const RESERVATION_MAX: Duration = Duration::from_millis(250);
+
+/// The longest round trip that extends a reservation. A congested link measures much more.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 
 /// The maximum number of reservations, and of the requests that wait for one reservation. Further
 /// requests go on without a reservation, and without waiting.
 const RESERVATIONS_MAX: usize = 256;
 const WAITING_MAX: usize = 512;
+/// The same in buckets of other kinds than `redis`. There, the write that ends a reservation needs
+/// admission. So the waiting requests must stay well below the lowest concurrency limit.
+const WAITING_BEFORE_ADMISSION_MAX: usize = 16;
 
 /// A bucket, and a group of its keys.
 type Group = (BucketId, Vec<u8>);
@@ -59,6 +66,18 @@ fn group_of(target: &Target) -> Group {
     (target.id, group.into_owned())
 }
 
+/// How long a reservation lasts at most. If the owner serves all regions, the quorum of the read
+/// and the way to the client may each take a round trip to another region.
+fn duration_max(cx: &NodeContext, target: &Target) -> Duration {
+    if target.policy.local_conditions {
+        return RESERVATION_MAX;
+    }
+    let links = cx.host_stats.links.iter();
+    let far = links.filter(|(node, _)| !cx.is_in_own_region(**node));
+    let round_trip = far.map(|(_, link)| link.round_trip).max();
+    RESERVATION_MAX + 2 * round_trip.unwrap_or_default().min(ROUND_TRIP_MAX)
+}
+
 impl Coordinator {
     /// Decides whether an exclusive request may begin. Reserves its group if the request asks for
     /// that.
@@ -80,8 +99,13 @@ impl Coordinator {
         let group = group_of(target);
         if let Some(held) = self.reservations.get(&group) {
             let has_time = deadline > held.timer.0.after(RESERVATION_MAX);
+            let waiting_max = if target.policy.values.is_exclusive {
+                WAITING_MAX
+            } else {
+                WAITING_BEFORE_ADMISSION_MAX
+            };
             // Blocked requests must leave memory for the requests of other groups.
-            let has_room = held.waiting.len() < WAITING_MAX
+            let has_room = held.waiting.len() < waiting_max
                 && self.bytes_in_flight + request.bytes()
                     <= cx.config.limits.requests_bytes_max / 4;
             let is_holder = number == Some(held.number);
@@ -102,7 +126,7 @@ impl Coordinator {
             && self.reservations.len() < RESERVATIONS_MAX
             && !self.ownerships.is_awaited(ownership_of(target))
         {
-            let timer = (cx.now.after(RESERVATION_MAX), cx.fresh_id());
+            let timer = (cx.now.after(duration_max(cx, target)), cx.fresh_id());
             self.timers.insert((timer.0, timer.1, Timer::Reservation));
             let reservation = Reservation {
                 number,

@@ -164,6 +164,9 @@ impl Coordinator {
             return self.coordinate(cx, accepted, target, session, request, operations);
         };
 
+        if !is_linearizable && !target.policy.local_conditions {
+            target.homes = Some(cx.other_homes(&target));
+        }
         let ownership = (request.is_write() || is_linearizable).then(|| ownership_of(&target));
         if let Some(ownership) = ownership
             && passed != Stage::Ownership(ownership)
@@ -198,7 +201,7 @@ impl Coordinator {
         match request {
             Request::Bucket(request) => self.on_bucket_request(cx, accepted, request),
             Request::Buckets => {
-                let buckets = Answer::Buckets(cx.buckets.in_use());
+                let buckets = Answer::Buckets(cx.buckets.in_use(&cx.layouts));
                 cx.answer(accepted.reply_to, buckets);
                 Ok(())
             }

@@ -77,6 +77,8 @@ pub(crate) struct Terms<'a> {
     pub(crate) session: Option<&'a Arc<Session>>,
     /// See [`Target::origin`].
     pub(crate) origin: Option<Origin>,
+    /// See [`Target::homes`].
+    pub(crate) homes: &'a [u16],
 }
 
 impl<'a> Terms<'a> {
@@ -93,6 +95,7 @@ impl<'a> Terms<'a> {
             options,
             session,
             origin: target.origin,
+            homes: target.homes(),
         }
     }
 
@@ -117,6 +120,16 @@ impl<'a> Terms<'a> {
         } else {
             needed
         })
+    }
+
+    /// Adds a majority of the home region of these replicas to a quorum, if the request needs it.
+    fn with_home(&self, needed: QuorumSpec, replicas: &[ReplicaNode]) -> QuorumSpec {
+        let home = replicas.first().map(|first| first.region);
+        let Some(home) = home.filter(|home| self.homes.contains(home)) else {
+            return needed;
+        };
+        let majority = QuorumSpec::new("home", Quorum::Local, replicas, home, false);
+        needed.and(majority.expect("a majority is possible"))
     }
 
     /// The quorum for a parameter of a read, among the replicas that answer reads.
@@ -175,8 +188,9 @@ impl<'a> Terms<'a> {
 
     /// The quorums and options of a read.
     pub(crate) fn read(&self) -> Result<ReadTerms, Refusal> {
+        let r = self.reading("r", self.options.r, self.defaults.r, false)?;
         Ok(ReadTerms {
-            r: self.reading("r", self.options.r, self.defaults.r, false)?,
+            r: self.with_home(r, self.placement.readers_with_dead(self.partition)),
             pr: self.reading("pr", self.options.pr, self.defaults.pr, true)?,
             sloppy: self.sloppy(),
             options: *self.options,
@@ -224,6 +238,8 @@ impl<'a> Terms<'a> {
     /// The quorums and options of a write.
     pub(crate) fn write(&self) -> Result<WriteTerms, Refusal> {
         let w = self.writing("w", self.options.w, self.defaults.w, false)?;
+        let layouts = self.placement.writers(self.partition);
+        let w = layouts.fold(w, |w, replicas| self.with_home(w, replicas));
         let pw = self.writing("pw", self.options.pw, self.defaults.pw, true)?;
         let dw = self.writing("dw", self.options.dw, self.defaults.dw, true)?;
         Ok(WriteTerms {

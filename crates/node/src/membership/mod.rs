@@ -4,6 +4,7 @@
 //! - `paxos` chooses the next layout, by a vote of the nodes.
 //! - This file stores new layouts, and bootstraps this node's vnodes.
 //! - `cleanup` deletes the data of vnodes that this node no longer holds.
+//! - `erasure` removes a replica set from the files, after this node's region has left the set.
 //!
 //! The live layouts themselves are in `cluster::layouts`. The exchanges that copy the data are in
 //! `anti_entropy`. Once a new layout is on disk, `node::layouts` makes the other components use it.
@@ -42,19 +43,21 @@
 //! adopts the vector clocks of its sources.
 
 pub(crate) mod cleanup;
+mod erasure;
 pub(crate) mod paxos;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
     Answer, BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, VnodeId,
 };
-use quorate_ring::{Layout, NodeId};
+use quorate_ring::{Layout, NodeId, ReplicaSetId};
 use quorate_storage::{Batch, CommitSeq};
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::context::NodeContext;
+use crate::membership::erasure::Erasure;
 use crate::membership::paxos::Proposer;
 use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
@@ -82,6 +85,8 @@ pub(crate) struct Membership {
     /// The vnodes that had rows after the start, and were not deleted since. `None` until the disk
     /// was searched.
     found_on_disk: Option<BTreeSet<VnodeId>>,
+    /// The replica sets that have a marker for erasure, in the latest layouts.
+    erasures: BTreeMap<ReplicaSetId, Erasure>,
     /// What this node has promised in the vote on the next layout.
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.
@@ -189,6 +194,12 @@ impl Membership {
         if change.chosen.layout.node(me).is_none() || change.bootstrapped.contains(&me) {
             return false;
         }
+        // An alteration may copy no data, so the throttle alone would not pause it.
+        let is_alteration =
+            cx.layouts.current().altered_sets() != cx.layouts.newest().altered_sets();
+        if is_alteration && cx.layouts.throttle().is_paused() {
+            return false;
+        }
         // This includes the nodes of overtaken layouts. One of them may know that an older layout
         // has retired, and this node must hear of that first.
         let before = cx.layouts.writing().rev().skip(1).flat_map(Layout::nodes);
@@ -261,6 +272,7 @@ impl Membership {
         cx.mark_gained_vnodes(&merged);
         let mut batch = Batch::new();
         meta::put_layouts(merged.known(), &mut batch);
+        self.mark_erasures(cx, &merged, &mut batch);
         if let Ok(seq) = cx.replica.commit_layouts(batch, retires) {
             self.awaiting_disk = Some((seq, merged));
         }

@@ -347,13 +347,14 @@ impl Membership {
             )));
         }
         let layout = match apply.level {
-            None => newest.next(apply.nodes.clone()),
+            None => newest.next_altered(apply.nodes.clone(), &apply.alterations),
             Some(level) => {
                 check_upgrade(cx, known, apply, level)?;
                 newest.next_at_level(level)
             }
         };
         let layout = layout.map_err(|error| Refusal::Impossible(error.to_string()))?;
+        cx.buckets.check_alterations(&apply.alterations, &layout)?;
         let dead = apply.dead.clone();
         if let Some(node) = dead.iter().find(|n| known.node(**n).is_none()) {
             return Err(Refusal::Impossible(format!(
@@ -700,9 +701,10 @@ fn check_upgrade(
             cx.name_of(cx.config.me)
         )));
     }
-    if apply.nodes != latest.nodes() || !apply.dead.is_empty() {
+    if apply.nodes != latest.nodes() || !apply.dead.is_empty() || !apply.alterations.is_empty() {
         return Err(Refusal::Impossible(
-            "a layout that raises the level must have the same nodes as the last one".to_owned(),
+            "a layout that raises the level must keep the same nodes and the same replication"
+                .to_owned(),
         ));
     }
     Ok(())

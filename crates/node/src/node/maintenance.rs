@@ -81,6 +81,9 @@ impl Node {
                 && !self.coordinator.proposes_for(leaves);
             self.membership
                 .continue_bootstrap(&mut self.cx, has_handed_over);
+            let has_misplaced_hints = self.handoff.may_have_misplaced_hints(&self.cx);
+            self.membership
+                .continue_erasures(&mut self.cx, has_misplaced_hints);
             self.cx.begin_to_load_sums();
             self.cx.begin_to_trim();
             self.cx.begin_to_count_tombstones();

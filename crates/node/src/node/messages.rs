@@ -171,7 +171,8 @@ impl Node {
                 let mut changes = merge.changes.iter();
                 changes.find_map(|change| reject(change.bucket, merge.vnode.set))
             }
-            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.set),
+            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.set)
+                .or_else(|| self.cx.check_knows_use_of(read.bucket).err()),
             _ => None,
         };
         if let Some(refusal) = stale {

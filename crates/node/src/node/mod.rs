@@ -15,6 +15,7 @@
 //! - `slices` runs the next slice of a long job.
 //! - `prefetch` lets work wait until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
+//! - `set_sizes` estimates the bytes of each replica set.
 //! - `status` shows the state of the node to the driver, and `inspector` shows more to tests.
 
 mod background;
@@ -25,6 +26,7 @@ mod messages;
 mod prefetch;
 mod progress;
 mod requests;
+mod set_sizes;
 mod slices;
 mod status;
 
@@ -51,6 +53,7 @@ use crate::handoff::Handoff;
 use crate::levels;
 use crate::membership::Membership;
 use crate::node::progress::Progress;
+use crate::node::set_sizes::SetSizes;
 use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
@@ -82,6 +85,7 @@ pub struct Node {
     pub(crate) commit_report_at: Time,
     pub(crate) scrub: Scrub,
     pub(crate) progress: Progress,
+    pub(crate) set_sizes: SetSizes,
     /// What the driver waits for before this node is ready.
     pub(crate) awaited: Option<String>,
     /// See [`Node::unknown_level`].
@@ -148,6 +152,7 @@ impl Node {
             commit_report_at: Time::default(),
             scrub: Scrub::default(),
             progress: Progress::default(),
+            set_sizes: SetSizes::default(),
             awaited: None,
             unknown_level: None,
         };
@@ -182,6 +187,9 @@ impl Node {
         node.membership.begin_bootstrap(&mut node.cx);
         node.anti_entropy.begin_handovers(&node.cx);
         node.cx.begin_regions();
+        node.membership
+            .load_erasures(&node.cx)
+            .map_err(|e| e.to_string())?;
         node.membership.start_cleanups(&mut node.cx);
         node.handoff.reroute_hints(&mut node.cx);
         Ok(node)

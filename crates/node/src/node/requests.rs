@@ -90,6 +90,7 @@ impl Node {
             keys_with_tombstones: self.cx.keys_with_tombstones(),
             ..self.maintenance_status()
         };
+        let sets = self.set_statuses();
         let peers = self.cx.peers.iter().filter(|(_, peer)| !peer.up);
         let keys = self.cx.keys_held();
         let unhealthy = self.cx.health.unhealthy();
@@ -144,6 +145,7 @@ impl Node {
             bootstrap_rates: Some(self.cx.bootstrap_rates()),
             leaving_buckets: self.cx.buckets.names_with(Coverage::LastRegionRetiring),
             uncovered_buckets: self.cx.buckets.names_with(Coverage::NoReplicas),
+            sets,
         }
     }
 

@@ -163,13 +163,15 @@ impl RecordRepairs {
 
     /// Begins a repair, and asks all nodes that may have hints. These are all nodes that may store
     /// data of the replica set, except the replicas. Each of them may have been a fallback in an
-    /// earlier layout.
+    /// earlier layout. If the set was altered, a node of any region may still have hints.
     fn ask_for_hints(&mut self, cx: &mut NodeContext, at: &KeyAt) {
         let (vnode, bucket, key) = at;
         let placement = cx.buckets.placement(vnode.set);
+        let is_altered = cx.layouts.newest().altered_sets().contains_key(&vnode.set);
         let may_have_hints = |node: &NodeId| {
-            placement
-                .is_some_and(|p| p.stores_in(cx.region_of(*node)) && !p.is_replica(*vnode, *node))
+            placement.is_some_and(|p| {
+                (is_altered || p.stores_in(cx.region_of(*node))) && !p.is_replica(*vnode, *node)
+            })
         };
         let holders = cx.layouts.nodes().into_iter().filter(may_have_hints);
         let (up, down): (BTreeSet<_>, BTreeSet<_>) = holders.partition(|n| cx.is_up(*n));

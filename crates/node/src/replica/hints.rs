@@ -7,7 +7,8 @@
 //!
 //! *Invariant:* an acknowledged hint is deleted only when its target has it on disk, or when its
 //! incarnation (generation) of the bucket is discarded. If the target is no longer a replica of the
-//! key, another replica takes its place.
+//! key, another replica takes its place. So it does for an unreachable target, if this node's
+//! region has left the replica set.
 
 use bytes::Bytes;
 use quorate_causal::Record;

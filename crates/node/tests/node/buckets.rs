@@ -65,14 +65,12 @@ fn invalid_bucket_changes_are_refused_and_change_nothing() {
         (properties(|p| p.w = Some(Quorum::Count(4))), "w=4"),
         (with_r(0), "r=0"),
         (properties(|p| p.max_siblings = Some(0)), "max_siblings=0"),
-        (
-            properties(|p| p.regions = Some(vec!["mars".to_owned()])),
-            "no region 'mars'",
-        ),
     ] {
         assert_says(&c.call(2, update(changes)).why(Refusal::Impossible), says);
     }
     let elsewhere = properties(|p| p.regions = Some(vec!["mars".to_owned()]));
+    let moved = c.call(2, update(elsewhere.clone()));
+    assert_says(&moved.why(Refusal::Conflict), "replica set 'default'");
     let wide = properties(|p| p.n = Some(4));
     for (changes, says) in [(elsewhere, "no region 'mars'"), (wide, "n=4")] {
         let request = bucket("other", BucketAction::Create(changes));

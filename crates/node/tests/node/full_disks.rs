@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, ClusterStatus, KnownLayouts, NodeStatus, QuorumCause, Refusal, Repair,
-    Request,
+    Answer, CLUSTER_BUCKET, ClusterStatus, NodeStatus, QuorumCause, Refusal, Repair, Request,
 };
 use quorate_report::LayoutProgress;
 
@@ -117,11 +116,9 @@ pub(crate) fn progress(c: &mut Cluster, at: usize) -> LayoutProgress {
     progress_with(c, at, &status)
 }
 
-fn progress_with(c: &Cluster, at: usize, status: &ClusterStatus) -> LayoutProgress {
-    let known = KnownLayouts {
-        node: status.node.clone(),
-        live: c.nodes[at].layouts().clone(),
-        history: Vec::new(),
+fn progress_with(c: &mut Cluster, at: usize, status: &ClusterStatus) -> LayoutProgress {
+    let quorate_protocol::Answer::Layouts(known) = c.call_and_wait(at, Request::Layouts) else {
+        panic!("the node has not answered with its layouts");
     };
     LayoutProgress::new(&known, status)
 }
@@ -249,10 +246,10 @@ fn the_progress_explains_the_faults_that_nodes_report() {
     c.disconnect(2);
     change_to(&mut c, 2, &[0, 1, 3]);
     let status = c.call_and_wait(0, Request::Status).status();
-    let says = |reason: &str, fault: fn(&mut NodeStatus)| {
+    let mut says = |reason: &str, fault: fn(&mut NodeStatus)| {
         let mut status = status.clone();
         fault(&mut status.nodes[1]);
-        assert_says(&progress_with(&c, 0, &status).describe(), reason);
+        assert_says(&progress_with(&mut c, 0, &status).describe(), reason);
     };
     says("n2, which cannot run: no files", |node| {
         node.failed_neighbours

@@ -22,6 +22,7 @@ fn upgrade(c: &Cluster) -> Request {
         dead: Default::default(),
         accept_loss: false,
         level: Some(2),
+        alterations: Vec::new(),
     }))
 }
 

@@ -86,8 +86,13 @@ fn the_kind_and_placement_of_a_created_bucket_are_fixed() {
     let mut c = Cluster::of(3);
     c.create_bucket();
     for changes in variants() {
+        let remedy = if changes.n.is_some() || changes.regions.is_some() {
+            "replica-set alter"
+        } else {
+            "drop the bucket"
+        };
         let refused = c.call_and_wait(1, bucket(BUCKET, BucketAction::Set(changes)));
-        assert_says(&refused.why(Refusal::Conflict), "drop the bucket");
+        assert_says(&refused.why(Refusal::Conflict), remedy);
     }
     c.manage(1, BucketAction::Set(properties(|p| p.n = Some(3))));
 }

@@ -11,7 +11,7 @@ use crate::arbitrary::*;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
-    /// Writes succeed on each side of a partition, and the replicas converge afterwards.
+    /// Writes succeed on each side of a network partition, and the replicas converge afterwards.
     #[default]
     Eventual,
     /// The gets and writes of each key or group are linearizable. They fail without a majority of

@@ -1,5 +1,5 @@
-//! The schema: buckets and their properties. Like a Cassandra keyspace, a bucket is a namespace
-//! with its own replication settings.
+//! The schema: buckets and their properties. A bucket is a namespace of keys. Its replica set
+//! has the replication settings, like a Cassandra keyspace.
 //!
 //! Every node has the whole bucket table, with every bucket that was ever created, written to or
 //! dropped. Nodes merge their tables entry by entry: the greater generation wins, then the greater
@@ -10,7 +10,9 @@ mod consistency;
 mod superseded;
 
 use bytes::Bytes;
-use quorate_ring::{LayoutError, MAX_COPIES, ReplicaSet};
+use quorate_ring::{
+    DEFAULT_REPLICAS, LayoutError, MAX_COPIES, ReplicaSet, ReplicaSetId, is_given_set_name,
+};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -133,10 +135,9 @@ impl std::fmt::Display for BucketKind {
 pub struct Properties {
     /// The data type of its values. Fixed at creation.
     pub kind: BucketKind,
-    /// The number of replicas in each region. Fixed at creation.
+    /// The initial `n` of its [`ReplicaSet`]. Fixed at creation.
     pub n: Option<u8>,
-    /// The regions that have replicas, in ascending order. `None` means all regions of the layout.
-    /// Fixed at creation.
+    /// The initial regions of its [`ReplicaSet`]. Fixed at creation.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
     /// The number of replicas that must answer a read.
@@ -163,6 +164,10 @@ pub struct Properties {
     pub group_by: Option<String>,
     /// The consistency model. Fixed at creation.
     pub consistency: Consistency,
+    /// The name of its [`ReplicaSet`], if a client has given one. Fixed at creation.
+    pub set_name: Option<String>,
+    /// The salt of its [`ReplicaSet`]. Fixed at creation.
+    pub set_salt: u16,
 }
 
 impl Properties {
@@ -171,9 +176,22 @@ impl Properties {
     /// # Errors
     /// As [`ReplicaSet::new`].
     pub fn replica_set(&self, default_n: u8) -> Result<ReplicaSet, LayoutError> {
-        let mut set = ReplicaSet::new(self.n.unwrap_or(default_n), self.regions.clone())?;
-        set.is_linearizable = self.consistency.is_linearizable();
+        let set = ReplicaSet::new(self.n.unwrap_or(default_n), self.regions.clone())?;
+        let mut set = set.named(self.set_name.as_deref())?;
+        (set.is_linearizable, set.salt) = (self.consistency.is_linearizable(), self.set_salt);
         Ok(set)
+    }
+
+    /// The default quorums of the bucket, each with the name of its property.
+    #[must_use]
+    pub fn quorums(&self) -> [(&'static str, Option<Quorum>); 5] {
+        [
+            ("r", self.r),
+            ("w", self.w),
+            ("pr", self.pr),
+            ("pw", self.pw),
+            ("dw", self.dw),
+        ]
     }
 }
 
@@ -214,6 +232,18 @@ impl BucketEntry {
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         self.version > 0 || self.properties.is_some()
+    }
+
+    /// The replica set of this generation. `default_n` is the initial `n` of the set `default`.
+    ///
+    /// # Errors
+    /// As [`ReplicaSet::new`].
+    pub fn replica_set(&self, default_n: u8) -> Result<ReplicaSet, LayoutError> {
+        match &self.properties {
+            _ if self.name == CLUSTER_BUCKET => ReplicaSet::of_cluster(default_n),
+            Some(properties) => properties.replica_set(default_n),
+            None => ReplicaSet::new(default_n, None),
+        }
     }
 
     /// The id of this generation of the bucket.
@@ -272,13 +302,17 @@ pub struct PropertyChanges {
     pub group_by: Option<String>,
     /// The consistency model. For an existing bucket, it must be the current one.
     pub consistency: Option<Consistency>,
+    /// The name of the replica set. The first bucket with a name creates that set. For an existing
+    /// bucket, it must be the current one.
+    pub replica_set: Option<String>,
 }
 
 /// The names of the properties, as users write them.
-pub const PROPERTIES: [&str; 14] = [
+pub const PROPERTIES: [&str; 15] = [
     "kind",
     "consistency",
     "group_by",
+    "replica_set",
     "n",
     "regions",
     "r",
@@ -325,6 +359,7 @@ impl PropertyChanges {
             }
             "group_by" if text == "none" => self.group_by = Some(String::new()),
             "group_by" => self.group_by = Some(text.to_owned()),
+            "replica_set" => self.replica_set = Some(text.to_owned()),
             "n" => self.n = Some(number(1, u32::from(MAX_COPIES))? as u8),
             "regions" => {
                 let regions = text.split(',').map(str::trim).map(str::to_owned);
@@ -363,6 +398,13 @@ impl BucketDescription {
         self.kind == BucketKind::Register.name() && !self.consistency.is_linearizable()
     }
 
+    /// Whether a backup or an export needs its properties. A bucket that was never created needs
+    /// them if the set `default` was altered.
+    #[must_use]
+    pub fn has_own_properties(&self) -> bool {
+        self.created || self.regions.is_some() || self.n != DEFAULT_REPLICAS
+    }
+
     /// The properties by name, in the form that [`PropertyChanges::set`] reads. Properties without
     /// a value are left out. Backups and exports contain them, and earlier versions refuse unknown
     /// ones. So add a new property only if it is set.
@@ -374,6 +416,9 @@ impl BucketDescription {
         }
         if let Some(separator) = &self.group_by {
             all.push(("group_by", separator.clone()));
+        }
+        if is_given_set_name(&self.replica_set) {
+            all.push(("replica_set", self.replica_set.clone()));
         }
         if let Some(regions) = &self.regions {
             all.push(("regions", regions.join(",")));
@@ -421,11 +466,16 @@ pub struct BucketDocument<'a> {
     /// The separator after the group in each key. Absent if the bucket has no groups.
     #[serde(skip_serializing_if = "Option::is_none")]
     group_by: Option<&'a str>,
+    /// The name of its replica set. All buckets of a set have the same `n`, regions and home.
+    replica_set: &'a str,
     /// The number of replicas in each region.
     n: u8,
     /// The regions that have replicas. Absent if all have.
     #[serde(skip_serializing_if = "Option::is_none")]
     regions: Option<&'a [String]>,
+    /// The home region, which has the write owners. Absent if the bucket has no replicas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    home: Option<&'a str>,
     /// The number of replicas that must answer a read.
     #[cfg_attr(feature = "openapi", schema(value_type = Quorum))]
     r: QuorumAsJson<'a>,
@@ -476,8 +526,10 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             kind: &bucket.kind,
             consistency: bucket.consistency,
             group_by: bucket.group_by.as_deref(),
+            replica_set: &bucket.replica_set,
             n: bucket.n,
             regions: bucket.regions.as_deref(),
+            home: bucket.home.as_deref(),
             r: QuorumAsJson(&bucket.r),
             w: QuorumAsJson(&bucket.w),
             pr: QuorumAsJson(&bucket.pr),
@@ -578,4 +630,12 @@ pub struct BucketDescription {
     pub group_by: Option<String>,
     /// The consistency model.
     pub consistency: Consistency,
+    /// The name of its replica set. `n`, `regions` and `home` are those of this set in the latest
+    /// layout.
+    pub replica_set: String,
+    /// The id of that set.
+    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
+    pub replica_set_id: ReplicaSetId,
+    /// The home region, which has the write owners. `None` if the bucket has no replicas.
+    pub home: Option<String>,
 }

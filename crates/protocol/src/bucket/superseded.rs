@@ -104,6 +104,8 @@ impl Properties {
             regions: self.regions.clone(),
             group_by: self.group_by.clone(),
             consistency: self.consistency,
+            set_name: self.set_name.clone(),
+            set_salt: self.set_salt,
             ..Properties::default()
         }
     }

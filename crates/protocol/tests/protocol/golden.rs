@@ -140,7 +140,8 @@ fn a_layout_in_json_may_get_new_members() {
     let json = serde_json::to_string(&layout).unwrap();
     let json = json
         .replace('{', "{\"new\": [1],")
-        .replace("\"replica_lists\":{\"new\": [1],", "\"replica_lists\":{");
+        .replace("\"replica_lists\":{\"new\": [1],", "\"replica_lists\":{")
+        .replace("\"altered_sets\":{\"new\": [1],", "\"altered_sets\":{");
     let read: quorate_ring::Layout = serde_json::from_str(&json).unwrap();
     assert_eq!(read, layout);
 }

@@ -1,6 +1,7 @@
 //! Tests of the public interface: placement (checked by an independent flow computation),
-//! preference lists, and stored forms.
+//! preference lists, alterations of replica sets, and stored forms.
 
+mod alterations;
 mod clusters;
 mod figures;
 mod forms;

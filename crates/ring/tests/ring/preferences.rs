@@ -15,10 +15,10 @@ fn regional() -> Layout {
 }
 
 fn assert_complete(layout: &Layout, partition: Partition, set: &ReplicaSet) {
-    let preference = layout.preference(partition, set);
+    let (preference, present) = (layout.preference(partition, set), layout.replication(set));
     let expected: usize = layout
         .regions()
-        .filter(|region| set.covers(region))
+        .filter(|region| present.covers(region))
         .map(|region| {
             let nodes = layout.nodes().iter().filter(|node| node.region == region);
             nodes.count().min(set.n.into())
@@ -26,13 +26,11 @@ fn assert_complete(layout: &Layout, partition: Partition, set: &ReplicaSet) {
         .sum();
     assert_eq!(preference.primaries.len(), expected);
     let region = |id: &NodeId| &layout.node(*id).expect("a node of the layout").region;
-    assert!(preference.primaries.iter().all(|id| set.covers(region(id))));
-    assert!(preference.primaries.is_sorted_by_key(region));
-    assert!(
-        preference
-            .fallbacks
-            .is_sorted_by_key(|id| !set.covers(region(id)))
-    );
+    let is_covered = |id: &NodeId| present.covers(region(id));
+    let age = |id: &NodeId| layout.regions_by_age().iter().position(|r| r == region(id));
+    assert!(preference.primaries.iter().all(is_covered));
+    assert!(preference.primaries.is_sorted_by_key(age));
+    assert!(preference.fallbacks.is_sorted_by_key(|id| !is_covered(id)));
 
     let all = preference.primaries.iter().chain(&preference.fallbacks);
     let distinct: BTreeSet<NodeId> = all.clone().copied().collect();

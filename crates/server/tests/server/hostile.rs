@@ -221,6 +221,7 @@ fn nodes_of_a_refused_layout_are_not_dialled() {
             dead: Default::default(),
             accept_loss: false,
             level: None,
+            alterations: Vec::new(),
         }));
         let frame = encoded(1, apply);
         connection.send(frame).unwrap();

@@ -1,6 +1,6 @@
 //! The schema, or *bucket table*: which buckets exist, and with which properties. A *generation* is
-//! one incarnation of a bucket, and each drop begins a new one. A *replica set* is a replication
-//! factor with a list of regions.
+//! one incarnation of a bucket, and each drop begins a new one. A *replica set* is a group of
+//! buckets that have the same replicas (see [`replica_sets`]).
 //!
 //! Every node has the whole table. Nodes merge entries into it, and the greater entry wins (see
 //! [`BucketEntry`]). Entries come from changes that this node or another one makes, and from
@@ -29,6 +29,7 @@
 //! *Invariant:* only a drop discards data. See [`superseded`] for generations that end otherwise.
 
 mod proposals;
+mod replica_sets;
 mod superseded;
 
 use std::cmp::Ordering;
@@ -37,10 +38,10 @@ use std::sync::Arc;
 
 use quorate_crdt::{Grouping, KindProperties, Rules};
 use quorate_protocol::{
-    BucketDescription, BucketEntry, BucketId, BucketKind, Coverage, Properties, Quorum,
-    RESERVED_PREFIX, Refusal,
+    BucketDescription, BucketEntry, BucketId, BucketKind, CLUSTER_BUCKET, Coverage, Properties,
+    Quorum, RESERVED_PREFIX, Refusal,
 };
-use quorate_ring::{NodeId, ReplicaSet, ReplicaSetId};
+use quorate_ring::{DEFAULT_SET_NAME, NodeId, ReplicaSetId};
 
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
@@ -119,13 +120,16 @@ pub(crate) struct Buckets {
     max_siblings: usize,
     /// The properties of buckets that are not in the table.
     implicit: Arc<Policy>,
+    /// The same for the cluster's own bucket. It has its own replica set, because `default` may
+    /// leave a region.
+    own: Arc<Policy>,
     known: BTreeMap<String, KnownBucket>,
     /// The latest known generation of each bucket in the table. The key is the id of the bucket's
     /// first generation.
     latest: BTreeMap<BucketId, LatestGeneration>,
     /// The superseded generations. Their entries have the names that operators use for them.
     superseded: BTreeMap<BucketId, KnownBucket>,
-    /// The replicas of every partition, for each replica set in the table.
+    /// The replicas of every partition, for `default` and for each replica set in the table.
     placements: SmallMap<ReplicaSetId, Arc<Placement>>,
     digest: u128,
 }
@@ -140,27 +144,33 @@ impl Buckets {
         layouts: &Layouts,
         stored: Vec<BucketEntry>,
     ) -> Result<Self, String> {
-        let set = ReplicaSet::new(config.defaults.n, None).map_err(|e| e.to_string())?;
-        let placement = Arc::new(Placement::new(layouts, &set, config.me));
-        let mut buckets = Buckets {
-            me: config.me,
-            defaults: config.defaults.clone(),
-            max_siblings: config.limits.max_siblings,
-            implicit: Arc::new(Policy {
+        let policy_of = |bucket: &str| -> Result<Arc<Policy>, String> {
+            let set = BucketEntry::implicit(bucket).replica_set(config.defaults.n);
+            let set = set.map_err(|e| e.to_string())?;
+            Ok(Arc::new(Policy {
                 kind: BucketKind::default(),
                 values: rules_of(BucketKind::default()).properties(),
-                placement: placement.clone(),
+                placement: Arc::new(Placement::new(layouts, &set, config.me)),
                 defaults: config.defaults.clone(),
                 max_siblings: config.limits.max_siblings,
                 ttl_ms: None,
                 is_in_use: false,
                 grouping: Grouping::None,
                 local_conditions: false,
-            }),
+            }))
+        };
+        let implicit = policy_of("")?;
+        let placement = implicit.placement.clone();
+        let mut buckets = Buckets {
+            me: config.me,
+            defaults: config.defaults.clone(),
+            max_siblings: config.limits.max_siblings,
+            implicit,
+            own: policy_of(CLUSTER_BUCKET)?,
             known: BTreeMap::new(),
             latest: BTreeMap::new(),
             superseded: BTreeMap::new(),
-            placements: SmallMap::from_iter([(set.id(), placement)]),
+            placements: SmallMap::from_iter([(placement.set(), placement)]),
             digest: 0,
         };
         for entry in stored {
@@ -175,6 +185,7 @@ impl Buckets {
     pub(crate) fn resolve(&self, name: &str) -> (BucketId, Arc<Policy>) {
         match self.by_name(name) {
             Some(known) => (known.id, known.policy.clone()),
+            None if name == CLUSTER_BUCKET => (BucketId::new(name, 0), self.own.clone()),
             None => (BucketId::new(name, 0), self.implicit.clone()),
         }
     }
@@ -255,9 +266,12 @@ impl Buckets {
         (proposed.version == 0 && proposed.generation <= now.generation).then_some(now)
     }
 
-    /// The replicas for a replica set, if the table has it.
+    /// The replicas for a replica set, if the table has it. The set of the cluster's own bucket is
+    /// always known, because nodes read that bucket before its first write.
     pub(crate) fn placement(&self, set: ReplicaSetId) -> Option<&Arc<Placement>> {
-        self.placements.get(&set)
+        let own = &self.own.placement;
+        let known = self.placements.get(&set);
+        known.or_else(|| (own.set() == set).then_some(own))
     }
 
     /// The replicas for each replica set in the table.
@@ -275,16 +289,21 @@ impl Buckets {
         sets.into_iter().filter_map(|set| self.placements.get(&set))
     }
 
-    /// The names of the first few buckets whose placement is wanted.
+    /// The names of the first few buckets whose placement is wanted. The set `default` stands for
+    /// its future buckets, because each creation of a bucket reads that set.
     pub(crate) fn names_where(&self, is_wanted: impl Fn(&Placement) -> bool) -> Vec<String> {
         let sets = self.placements().filter(|placement| is_wanted(placement));
         let sets = BTreeSet::from_iter(sets.map(|placement| placement.set()));
         if sets.is_empty() {
             return Vec::new();
         }
-        let known = self.kept();
+        let known = self.kept().filter(|known| known.entry.is_in_use());
         let known = known.filter(|known| sets.contains(&known.policy.placement.set()));
-        Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()))
+        let mut names = Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()));
+        if names.is_empty() && sets.contains(&self.implicit.placement.set()) {
+            names.push(DEFAULT_SET_NAME.to_owned());
+        }
+        names
     }
 
     /// The names of the first few buckets with this coverage.
@@ -308,6 +327,11 @@ impl Buckets {
             *policy = Arc::new(moved);
         };
         move_policy(&mut self.implicit);
+        let own = Arc::make_mut(&mut self.own);
+        own.placement = match placements.get(&own.placement.set()) {
+            Some(in_use) => in_use.clone(),
+            None => Arc::new(own.placement.under(layouts, me)),
+        };
         for known in self.known.values_mut().chain(self.superseded.values_mut()) {
             move_policy(&mut known.policy);
         }
@@ -360,24 +384,30 @@ impl Buckets {
     }
 
     /// The buckets that clients have created or written to, by name.
-    pub(crate) fn in_use(&self) -> Vec<BucketDescription> {
+    pub(crate) fn in_use(&self, layouts: &Layouts) -> Vec<BucketDescription> {
         let entries = self.known.values().map(|known| &known.entry);
         let in_use = entries.filter(|e| e.is_in_use() && !e.name.starts_with(RESERVED_PREFIX));
-        in_use.map(|entry| self.describe(entry)).collect()
+        in_use.map(|entry| self.describe(entry, layouts)).collect()
     }
 
     /// Describes a bucket for clients.
-    pub(crate) fn describe(&self, entry: &BucketEntry) -> BucketDescription {
+    pub(crate) fn describe(&self, entry: &BucketEntry, layouts: &Layouts) -> BucketDescription {
         let given = entry.properties.clone().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
+        let set = entry.replica_set(self.defaults.n);
+        let set = set.expect("the set of an entry was checked");
+        let present = layouts.newest().replication(&set);
         BucketDescription {
             name: entry.name.clone(),
             generation: entry.generation,
             version: entry.version,
             created: entry.properties.is_some(),
             kind: given.kind.name().to_owned(),
-            n: defaults.n,
-            regions: given.regions.clone(),
+            replica_set: self.set_name(&set),
+            replica_set_id: set.id(),
+            n: present.n,
+            regions: present.regions,
+            home: present.home,
             consistency: given.consistency,
             r: defaults.r.to_string(),
             w: defaults.w.to_string(),
@@ -445,7 +475,8 @@ impl Buckets {
     ) -> Result<KnownBucket, String> {
         let given = entry.properties.clone().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
-        let set = given.replica_set(defaults.n).map_err(|e| e.to_string())?;
+        let set = entry.replica_set(self.defaults.n);
+        let set = set.map_err(|e| e.to_string())?;
         let me = self.me;
         let placement = self
             .placements
@@ -502,7 +533,7 @@ pub(crate) struct Proposal {
     pub(crate) must_be_empty: bool,
 }
 
-/// The quorums, `n` and `sloppy` of a bucket: the given ones, or else the defaults.
+/// The quorums and `sloppy` of a bucket: the given ones, or else the defaults.
 fn quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
     let majorities = BucketDefaults {
         n: defaults.n,
@@ -519,7 +550,7 @@ fn quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
         defaults
     };
     BucketDefaults {
-        n: given.n.unwrap_or(defaults.n),
+        n: defaults.n,
         r: given.r.unwrap_or(defaults.r),
         w: given.w.unwrap_or(defaults.w),
         pr: given.pr.unwrap_or(defaults.pr),

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use quorate_crdt::Grouping;
 use quorate_protocol::{
     BUCKETS_MAX, BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime,
-    Properties, Quorum, REGIONS_MAX, Refusal, matches_bucket_pattern,
+    Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, matches_bucket_pattern,
 };
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, ReplicaSet};
 
-use super::{Buckets, Proposal, quorums, superseded};
+use super::{Buckets, Proposal, superseded};
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
@@ -85,11 +85,6 @@ impl Buckets {
             | BucketAction::Update(changes)
             | BucketAction::Set(changes) => (now.properties.clone().unwrap_or_default(), changes),
         };
-        let regions = changes.regions.clone().map(|mut regions| {
-            regions.sort_unstable();
-            regions.dedup();
-            regions
-        });
         if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
             next.kind = kind;
             // Only registers have siblings. If the change sets their number together with another
@@ -99,13 +94,16 @@ impl Buckets {
         if let Some(separator) = &changes.group_by {
             next.group_by = Some(separator.clone()).filter(|separator| !separator.is_empty());
         }
-        next.n = changes.n.or(next.n);
-        next.regions = regions.or(next.regions);
-        next.consistency = changes.consistency.unwrap_or(next.consistency);
-        if next.consistency.is_linearizable() && next.regions.is_none() {
-            // With named regions, the creation needs all nodes (rule L1).
-            next.regions = Some(vec![self.own_region(layouts)]);
+        if is_created {
+            self.check_same_set(name, &next, changes, layouts)?;
+        } else {
+            check_regions(name, changes, action, layouts)?;
+            let set = self.choose_set(action, changes, layouts)?;
+            check_machines(&set, changes, layouts)?;
+            next.n = (set != *self.default_set()).then_some(set.n);
+            (next.regions, next.set_name, next.set_salt) = (set.regions, set.name, set.salt);
         }
+        next.consistency = changes.consistency.unwrap_or(next.consistency);
         let set = |to: &mut Option<Quorum>, from: Option<Quorum>| *to = from.or(*to);
         set(&mut next.r, changes.r);
         set(&mut next.w, changes.w);
@@ -126,9 +124,6 @@ impl Buckets {
         next.sloppy = changes.sloppy.or(next.sloppy);
         next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
         let before = now.properties.clone().unwrap_or_default();
-        if next.regions != before.regions {
-            check_regions(name, &next, action, layouts)?;
-        }
         let placement = self.check(&before, &next, layouts)?;
         let set_before = before.replica_set(self.defaults.n);
         let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
@@ -142,8 +137,8 @@ impl Buckets {
             }
         } else if is_created {
             return Err(Refusal::Conflict(format!(
-                "bucket '{name}' exists, so its kind, consistency, groups, n and regions are \
-                 fixed: use another name, or drop the bucket with its data first"
+                "bucket '{name}' exists, so its kind, consistency and groups are fixed: use \
+                 another name, or drop the bucket with its data first"
             )));
         } else {
             superseded::create(&now, next, placement.set())?
@@ -152,15 +147,6 @@ impl Buckets {
             entry,
             must_be_empty: !is_same,
         })
-    }
-
-    /// The region of this node. A node that is leaving the cluster gives the first remaining one.
-    fn own_region(&self, layouts: &Layouts) -> String {
-        let newest = layouts.newest();
-        let own = newest.node(self.me).map(|node| node.region.as_str());
-        own.or(newest.regions().next())
-            .unwrap_or_default()
-            .to_owned()
     }
 
     /// Checks that a write or a change of a bucket may add an entry, if it would add one.
@@ -212,8 +198,8 @@ impl Buckets {
     }
 
     /// Checks that a bucket with these properties can work with the latest layout. Returns its
-    /// replicas. An `n` or a quorum that the bucket had `before` stays valid, even if nodes or
-    /// regions have left since.
+    /// replicas. A quorum that the bucket had `before` stays valid, even if nodes or regions have
+    /// left since.
     fn check(
         &self,
         before: &Properties,
@@ -221,21 +207,8 @@ impl Buckets {
         layouts: &Layouts,
     ) -> Result<Placement, Refusal> {
         let impossible = |why: String| Err(Refusal::Impossible(why));
-        let defaults = quorums(given, &self.defaults);
-        let set = given.replica_set(defaults.n);
+        let set = given.replica_set(self.defaults.n);
         let set = set.map_err(|e| Refusal::Impossible(e.to_string()))?;
-        if given.n != before.n {
-            for region in layouts.newest().regions().filter(|r| set.covers(r)) {
-                let count = layouts.newest().machines(region);
-                if usize::from(set.n) > count {
-                    return impossible(format!(
-                        "n={} is more than the number of machines in region '{region}', which is \
-                         {count}",
-                        set.n
-                    ));
-                }
-            }
-        }
         if given.consistency.is_linearizable() {
             check_linearizable(given).map_err(Refusal::Impossible)?;
         }
@@ -293,9 +266,9 @@ impl Buckets {
     /// away if no majority of its replicas is in `up`. It hears of the change later. If the bucket
     /// was changed there as well, the greater entry wins.
     ///
-    /// If a bucket names its regions, every node must know it. A node outside these regions that
-    /// had not heard of the bucket would store its data. This applies to each change of such a
-    /// bucket, because it may repeat a change that failed halfway.
+    /// If the set of a bucket names its regions, every node must know the bucket. Otherwise a node
+    /// would store its data in the set `default`, possibly in another region. This applies to each
+    /// change of such a bucket, because it may repeat a change that failed halfway.
     pub(crate) fn quorums_to_inform(
         &self,
         name: &str,
@@ -306,11 +279,10 @@ impl Buckets {
         let mut kinds = BTreeSet::new();
         let before = self.resolve(name).1.placement.clone();
         let generation = after.generation;
-        let given = after.properties.clone().unwrap_or_default();
-        let is_restricted = given.regions.is_some();
-        let set = given.replica_set(self.defaults.n);
+        let set = after.replica_set(self.defaults.n);
         let set = set.expect("the set was checked or is the default");
         let after = Placement::new(layouts, &set, self.me);
+        let is_restricted = after.names_regions() && set != *self.default_set();
         for placement in [&*before, &after] {
             kinds.extend(
                 placement
@@ -357,14 +329,7 @@ impl Buckets {
 
 /// Refuses the properties that would weaken a linearizable bucket (rule L2).
 fn check_linearizable(given: &Properties) -> Result<(), String> {
-    let quorums = [
-        ("r", given.r),
-        ("w", given.w),
-        ("pr", given.pr),
-        ("pw", given.pw),
-        ("dw", given.dw),
-    ];
-    for (name, quorum) in quorums {
+    for (name, quorum) in given.quorums() {
         if let Some(quorum @ (Quorum::Count(_) | Quorum::Local)) = quorum {
             return Err(format!(
                 "a linearizable bucket cannot have {name}={quorum}, because each request needs a \
@@ -389,11 +354,32 @@ fn check_linearizable(given: &Properties) -> Result<(), String> {
     ))
 }
 
+/// Checks that each region of a new bucket has as many machines as the client asks copies.
+fn check_machines(
+    set: &ReplicaSet,
+    given: &PropertyChanges,
+    layouts: &Layouts,
+) -> Result<(), Refusal> {
+    let (newest, present) = (layouts.newest(), layouts.newest().replication(set));
+    for region in newest.regions().filter(|region| present.covers(region)) {
+        let count = newest.machines(region);
+        if let Some(n) = given
+            .n
+            .filter(|n| *n == present.n && usize::from(*n) > count)
+        {
+            return Err(Refusal::Impossible(format!(
+                "n={n} is more than the number of machines in region '{region}', which is {count}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Checks the regions of a new bucket against the latest layout. A missing region is probably a
 /// typing mistake, unless the bucket is restored.
 fn check_regions(
     bucket: &str,
-    given: &Properties,
+    given: &PropertyChanges,
     action: &BucketAction,
     layouts: &Layouts,
 ) -> Result<(), Refusal> {

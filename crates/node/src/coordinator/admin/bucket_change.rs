@@ -40,7 +40,7 @@ impl Coordinator {
         cx.buckets.check_superseded(&request.bucket)?;
         if request.action == BucketAction::Show {
             let entry = cx.buckets.entry(&request.bucket);
-            let shown = cx.buckets.describe(&entry);
+            let shown = cx.buckets.describe(&entry, &cx.layouts);
             cx.answer(accepted.reply_to, Answer::Bucket(Box::new(shown)));
             return Ok(());
         }
@@ -57,9 +57,13 @@ impl Coordinator {
         | BucketAction::Restore(changes)
         | BucketAction::Update(changes)
         | BucketAction::Set(changes) = &request.action
-            && let Some(kind) = changes.kind
         {
-            check_level(cx, kind)?;
+            if let Some(kind) = changes.kind {
+                check_level(cx, kind)?;
+            }
+            if let Some(set) = &changes.replica_set {
+                cx.buckets.check_may_name(set, &accepted.limited_to)?;
+            }
         }
         let now = cx.buckets.entry(&request.bucket);
         let generation = now.generation;
@@ -142,8 +146,9 @@ impl Coordinator {
         let next_step = match found {
             Answer::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => {
                 Err(Answer::Refused(Refusal::Conflict(format!(
-                    "bucket '{}' already has keys, so its kind, consistency, groups, n and regions \
-                     cannot be changed: use another name, or drop the bucket with its data first",
+                    "bucket '{}' already has keys, so its kind, consistency, groups and replica \
+                     set cannot be changed: use another name, or drop the bucket with its data \
+                     first",
                     request.bucket
                 ))))
             }
@@ -331,7 +336,10 @@ impl Coordinator {
         };
         let done = match change.quorum_state() {
             QuorumState::Pending => return,
-            QuorumState::Reached => Answer::Bucket(Box::new(cx.buckets.describe(&change.proposed))),
+            QuorumState::Reached => {
+                let described = cx.buckets.describe(&change.proposed, &cx.layouts);
+                Answer::Bucket(Box::new(described))
+            }
             QuorumState::Unreachable => change.without_quorum(QuorumFailure::Unreachable),
         };
         self.finish(cx, id, done);

@@ -78,6 +78,7 @@ impl Coordinator {
                 options: &list.options,
                 session: None,
                 origin: None,
+                homes: &[],
             };
             let needed = terms.strict_read()?;
             if needed.quorum_state(|n| cx.is_up(n) || n == cx.config.me, |_| false)
@@ -370,6 +371,7 @@ impl Coordinator {
 
     /// Checks a scan, and returns the job for it.
     fn scan_job(&mut self, cx: &mut NodeContext, scan: &Scan) -> Result<ScanJob, Refusal> {
+        cx.check_knows_use_of(scan.bucket)?;
         let stale = if scan.superseded {
             cx.buckets.reject_dropped(scan.bucket, scan.set)
         } else {

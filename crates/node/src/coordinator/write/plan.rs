@@ -169,7 +169,7 @@ impl PlannedKey {
             Some(Condition::Unchanged) if has_commands => false,
             // If another value has been stored since, both stay as siblings. So this node's own
             // replica is enough to find out.
-            Some(Condition::Unchanged) => !kind.has_siblings,
+            Some(Condition::Unchanged) => !kind.has_siblings || target.is_away_from_home(),
             Some(_) => true,
         };
         let overwrites = matches!(write.action, quorate_crdt::Action::Put(_))
@@ -341,9 +341,10 @@ pub(crate) fn targets_of(
             "a write to several keys cannot be part of a session: send it without one".to_owned(),
         ));
     }
-    let origin = first.origin;
+    let (origin, homes) = (first.origin, first.homes.clone());
     let others = write.keys[1..].iter().map(|asked| Target {
         origin,
+        homes: homes.clone(),
         ..cx.target(&asked.bucket, &asked.key)
     });
     Ok(std::iter::once(first).chain(others).collect())

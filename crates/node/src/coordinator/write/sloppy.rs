@@ -176,7 +176,8 @@ impl Coordinator {
     }
 
     /// The primaries for which this node stores hints when it coordinates a write as a fallback:
-    /// all that are unreachable. `None` if this node is a primary itself.
+    /// all that are unreachable. `None` if this node is a primary itself. Empty if its region has
+    /// left the replica set since the request began.
     pub(crate) fn unreachable_primaries(
         &self,
         cx: &NodeContext,
@@ -184,9 +185,10 @@ impl Coordinator {
     ) -> Option<Vec<ReplicaNode>> {
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let is_primary = replicas.iter().any(|replica| replica.node == cx.config.me);
+        let present = || cx.buckets.placement(target.vnode.set);
         let unreachable = replicas
             .iter()
-            .filter(|replica| !cx.is_up(replica.node))
+            .filter(|replica| !cx.is_up(replica.node) && present().is_none_or(|p| p.may_store()))
             .copied();
         (!is_primary).then(|| unreachable.collect())
     }

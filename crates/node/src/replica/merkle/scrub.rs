@@ -80,6 +80,11 @@ impl<W> Replica<W> {
         self.vnode_state(id).record_sums = None;
     }
 
+    /// The size of a vnode, if it was scrubbed since the start.
+    pub(crate) fn scrubbed_size(&self, id: VnodeId) -> Option<&PartitionSize> {
+        self.vnodes.get(&id)?.size.as_ref()
+    }
+
     /// The largest partition that was scrubbed since the start. See [`sizes::largest`].
     pub(crate) fn largest_partition(&self) -> Option<(&PartitionSize, u64)> {
         let vnodes = self.vnodes.iter();

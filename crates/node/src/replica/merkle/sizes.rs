@@ -15,6 +15,8 @@ const COUNTERS: usize = 64;
 pub(crate) struct PartitionSize {
     /// The bytes of its keys and live values.
     pub(crate) bytes: u64,
+    /// The number of its records.
+    pub(crate) records: u64,
     /// Its largest groups.
     counters: Vec<Counter>,
 }
@@ -42,6 +44,7 @@ impl PartitionSize {
     /// Frequent and Top-k Elements in Data Streams", 2005), with bytes as weights.
     pub(crate) fn add(&mut self, bucket: BucketId, group: Option<&str>, bytes: u64) {
         self.bytes += bytes;
+        self.records += 1;
         let Some(group) = group else { return };
         let mut counters = self.counters.iter_mut();
         if let Some(counter) = counters.find(|c| c.group == group && c.bucket == bucket) {
@@ -67,6 +70,7 @@ impl PartitionSize {
     pub(crate) fn summary(&self) -> PartitionSize {
         PartitionSize {
             bytes: self.bytes,
+            records: self.records,
             counters: self.largest_group().cloned().into_iter().collect(),
         }
     }

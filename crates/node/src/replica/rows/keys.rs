@@ -254,6 +254,14 @@ pub(super) fn bucket_purge(before: BucketId) -> Vec<u8> {
     [BUCKET_PURGE, &before.0].concat()
 }
 
+/// The prefix of the rows that name the replica sets that this node is still erasing.
+pub(super) const ERASURE: &[u8] = b"erasure/";
+
+/// The key of the row for one such set.
+pub(super) fn erasure(set: ReplicaSetId) -> Vec<u8> {
+    [ERASURE, &set.0.to_be_bytes()].concat()
+}
+
 /// The prefix of all hints for a target.
 pub(super) fn hints_of(target: NodeId) -> Vec<u8> {
     target.0.to_be_bytes().to_vec()

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     AcceptorRow, BucketEntry, BucketId, LiveLayouts, PastLayout, Promise, VnodeId,
 };
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, ReplicaSetId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::replica::rows::{KeyRef, end_of, keys, malformed};
@@ -70,6 +70,23 @@ pub(crate) fn put_past_layout(past: &PastLayout, batch: &mut Batch) {
 
 pub(crate) fn delete_past_layout(version: u64, batch: &mut Batch) {
     batch.delete(Family::Meta, keys::history(version));
+}
+
+/// The replica sets that this node's region has left, and that this node is still erasing.
+pub(crate) fn erasures(storage: &dyn Storage) -> Result<Vec<ReplicaSetId>, StorageError> {
+    let mut found = Vec::new();
+    visit_prefix(storage, keys::ERASURE, |key, _| {
+        found.extend(key.try_into().map(u64::from_be_bytes).map(ReplicaSetId));
+    })?;
+    Ok(found)
+}
+
+pub(crate) fn put_erasure(set: ReplicaSetId, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::erasure(set), Bytes::new());
+}
+
+pub(crate) fn delete_erasure(set: ReplicaSetId, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::erasure(set));
 }
 
 // ---- Buckets ----

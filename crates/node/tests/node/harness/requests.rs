@@ -90,6 +90,7 @@ pub(crate) fn layout(
         dead: dead.iter().map(|i| NodeId(*i as u64)).collect(),
         accept_loss: false,
         level: None,
+        alterations: Vec::new(),
     }
 }
 

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{
     ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,
-    LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, PastLayout, ProposedLayout,
+    LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, NamedSet, PastLayout, ProposedLayout,
 };
-use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
+use quorate_ring::{
+    Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet, Replication,
+};
 
 fn spec(id: u64) -> NodeSpec {
     NodeSpec {
@@ -30,9 +32,22 @@ pub(crate) fn layout(nodes: u64) -> Layout {
     Layout::first(ClusterId(7), spec).expect("a valid layout")
 }
 
+fn some_alteration() -> Alteration {
+    let set = ReplicaSet::new(1, None).and_then(|set| set.named(Some("shop")));
+    let mut set = set.expect("a valid set");
+    set.salt = 1;
+    let to = Replication {
+        n: 2,
+        regions: Some(vec!["eu".to_owned()]),
+        home: Some("eu".to_owned()),
+    };
+    Alteration { set, to }
+}
+
 fn following(nodes: u64) -> Layout {
     let specs = (1..=nodes).map(spec).collect();
-    layout(1).next(specs).expect("a valid layout")
+    let next = layout(1).next_altered(specs, &[some_alteration()]);
+    next.expect("a valid layout")
 }
 
 pub(crate) fn some_throttle() -> BootstrapThrottle {
@@ -60,6 +75,11 @@ pub(crate) fn some_known_layouts() -> KnownLayouts {
             nodes: vec![spec(1)],
             dead: BTreeSet::new(),
             level: 1,
+            altered_sets: following(2).altered_sets().clone(),
+        }],
+        sets: vec![NamedSet {
+            name: "shop".to_owned(),
+            set: some_alteration().set,
         }],
     }
 }
@@ -71,6 +91,7 @@ pub(crate) fn some_apply() -> ApplyLayout {
         dead: [NodeId(3)].into(),
         accept_loss: true,
         level: None,
+        alterations: vec![some_alteration()],
     }
 }
 

@@ -108,6 +108,7 @@ fn changes() -> PropertyChanges {
         local_conditions: Some(true),
         group_by: Some(text("/")),
         consistency: Some(Consistency::Linearizable),
+        replica_set: Some(text("shop")),
     }
 }
 
@@ -138,6 +139,9 @@ fn described() -> BucketDescription {
         local_conditions: true,
         group_by: Some(text("/")),
         consistency: Consistency::Eventual,
+        replica_set: text("shop"),
+        replica_set_id: quorate_ring::ReplicaSetId(0x0123_4567_89ab_cdef),
+        home: Some(text("eu")),
     }
 }
 
@@ -162,6 +166,8 @@ fn explanation() -> Explanation {
         }],
         siblings: vec![text("why")],
         elapsed_us: 250,
+        replica_set: text("shop"),
+        home: Some(text("eu")),
     }
 }
 

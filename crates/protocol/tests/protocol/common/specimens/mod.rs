@@ -86,6 +86,8 @@ fn entry() -> BucketEntry {
             local_conditions: true,
             group_by: Some(text("/")),
             consistency: Consistency::Linearizable,
+            set_name: Some(text("shop")),
+            set_salt: 1,
         }),
         name: text("cart"),
     }
@@ -98,6 +100,11 @@ fn node_status() -> NodeStatus {
         bootstrap_rates: None,
         leaving_buckets: Vec::new(),
         uncovered_buckets: Vec::new(),
+        sets: vec![SetStatus {
+            set: quorate_ring::ReplicaSetId(0x0123_4567_89ab_cdef),
+            bytes: 1 << 20,
+            erasure: Some(ErasureStage::Compaction),
+        }],
         superseded: Vec::new(),
         traffic: Traffic {
             seconds: 10,

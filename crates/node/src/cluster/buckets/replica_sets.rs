@@ -1,0 +1,267 @@
+//! Replica sets, as keyspaces are in Cassandra: which set a new bucket gets, and which changes of a
+//! set its buckets allow.
+//!
+//! The entry of a bucket has the *initial* replication of its set, because that gives the set's id.
+//! The layouts have the present one. Users see and give only the present one.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{
+    BucketAction, Consistency, NAMED_SETS_MAX, NamedSet, Properties, PropertyChanges, Quorum,
+    RESERVED_PREFIX, Refusal,
+};
+use quorate_ring::{Alteration, Layout, Partition, ReplicaSet, is_given_set_name};
+
+use super::Buckets;
+use crate::cluster::layouts::Layouts;
+
+/// The replica set that a client asks for. What the client has not given may have any value.
+struct WantedSet<'a> {
+    name: Option<&'a str>,
+    n: Option<u8>,
+    /// Sorted and distinct. The inner `None` means all regions.
+    regions: Option<Option<Vec<String>>>,
+    consistency: Consistency,
+}
+
+impl<'a> WantedSet<'a> {
+    fn new(changes: &'a PropertyChanges, consistency: Consistency) -> Self {
+        let sorted = |regions: &Vec<String>| Vec::from_iter(BTreeSet::from_iter(regions.clone()));
+        WantedSet {
+            name: changes.replica_set.as_deref(),
+            n: changes.n,
+            regions: changes.regions.as_ref().map(sorted).map(Some),
+            consistency,
+        }
+    }
+
+    /// Whether a set has the wanted replication in a layout.
+    fn is_met_by(&self, set: &ReplicaSet, layout: &Layout) -> bool {
+        let present = layout.replication(set);
+        set.is_linearizable == self.consistency.is_linearizable()
+            && self.n.is_none_or(|n| n == present.n)
+            && self.regions.as_ref().is_none_or(|r| *r == present.regions)
+    }
+
+    /// Whether a set has it in all live layouts. So no write goes to a region that is leaving.
+    fn is_met_always_by(&self, set: &ReplicaSet, layouts: &Layouts) -> bool {
+        layouts.writing().all(|layout| self.is_met_by(set, layout))
+    }
+}
+
+impl Buckets {
+    /// The replica set of buckets that no client has created.
+    pub(super) fn default_set(&self) -> &ReplicaSet {
+        self.implicit.placement.replica_set()
+    }
+
+    /// The name by which operators know a replica set.
+    pub(crate) fn set_name(&self, set: &ReplicaSet) -> String {
+        set.display_name(self.defaults.n)
+    }
+
+    /// The replica sets that have buckets, with `default` and that of the cluster's own bucket.
+    pub(crate) fn named_sets(&self) -> Vec<NamedSet> {
+        let in_use = self.placements_in_use().chain([&self.own.placement]);
+        let named = in_use.map(|placement| NamedSet {
+            name: self.set_name(placement.replica_set()),
+            set: placement.replica_set().clone(),
+        });
+        Vec::from_iter(BTreeSet::from_iter(named))
+    }
+
+    /// Chooses the replica set of a new bucket: an existing set with the wanted replication, or
+    /// else a new one. What the client has not given is as in the set `default`.
+    pub(super) fn choose_set(
+        &self,
+        action: &BucketAction,
+        changes: &PropertyChanges,
+        layouts: &Layouts,
+    ) -> Result<ReplicaSet, Refusal> {
+        let mut wanted = WantedSet::new(changes, changes.consistency.unwrap_or_default());
+        let is_linearizable = wanted.consistency.is_linearizable();
+        let existing = self.named_sets();
+        if let Some(name) = wanted.name {
+            let named = existing.iter().filter(|one| one.name == name);
+            let sets = Vec::from_iter(named.map(|one| &one.set));
+            if !sets.is_empty() && !name.starts_with(RESERVED_PREFIX) {
+                return join_named_set(name, &sets, action, wanted, layouts);
+            }
+            self.check_new_name(name)?;
+        } else if wanted.is_met_always_by(self.default_set(), layouts) {
+            return Ok(self.default_set().clone());
+        }
+
+        let default = layouts.newest().replication(self.default_set());
+        // With named regions, the creation of a linearizable bucket needs all nodes (rule L1).
+        let own_region = is_linearizable.then(|| vec![self.own_region(layouts)]);
+        let n = *wanted.n.get_or_insert(default.n);
+        let regions = wanted.regions.get_or_insert(own_region.or(default.regions));
+        let new = ReplicaSet::new(n, regions.clone()).and_then(|set| set.named(wanted.name));
+        let mut new = new.map_err(|e| Refusal::Impossible(e.to_string()))?;
+        new.is_linearizable = is_linearizable;
+        let is_shared =
+            |set: &&ReplicaSet| set.name == new.name && wanted.is_met_always_by(set, layouts);
+        if let Some(shared) = existing.iter().map(|one| &one.set).find(is_shared) {
+            return Ok(shared.clone());
+        }
+        // The set with this initial replication may have been altered since.
+        while !wanted.is_met_always_by(&new, layouts) {
+            new.salt += 1;
+        }
+        Ok(new)
+    }
+
+    /// Refuses a new replica set if the client's credential is `limited_to` some buckets. Such a
+    /// client must not use up the few named sets of the cluster.
+    pub(crate) fn check_may_name(&self, set: &str, limited_to: &[String]) -> Result<(), Refusal> {
+        if limited_to.is_empty() || self.named_sets().iter().any(|one| one.name == set) {
+            return Ok(());
+        }
+        Err(Refusal::Impossible(format!(
+            "there is no replica set '{set}', and a credential that is limited to some buckets \
+             cannot create one: name an existing set, or none"
+        )))
+    }
+
+    /// Checks that a client may create a replica set with this name. A node keeps the vnodes of a
+    /// set without buckets until it restarts, so such a set counts too.
+    fn check_new_name(&self, name: &str) -> Result<(), Refusal> {
+        if !is_given_set_name(name) {
+            return Err(Refusal::Impossible(format!(
+                "a new replica set cannot have the name '{name}': names that begin with 'auto-' or \
+                 '{RESERVED_PREFIX}' are reserved"
+            )));
+        }
+        let names = self
+            .placements()
+            .filter_map(|p| p.replica_set().name.as_deref());
+        let others = names.filter(|other| *other != name && is_given_set_name(other));
+        if others.count() >= NAMED_SETS_MAX {
+            return Err(Refusal::Impossible(format!(
+                "the cluster has reached its limit of {NAMED_SETS_MAX} named replica sets: use one \
+                 of `quorate replica-set list`. A set whose buckets were dropped counts until the \
+                 nodes restart"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The region of this node. A node that is leaving the cluster gives the oldest remaining one.
+    fn own_region(&self, layouts: &Layouts) -> String {
+        let newest = layouts.newest();
+        let own = newest.node(self.me).map(|node| &node.region);
+        let region = own.or(newest.regions_by_age().first());
+        region.cloned().unwrap_or_default()
+    }
+
+    /// Refuses a change of an existing bucket that asks for another replica set or replication.
+    pub(super) fn check_same_set(
+        &self,
+        bucket: &str,
+        now: &Properties,
+        changes: &PropertyChanges,
+        layouts: &Layouts,
+    ) -> Result<(), Refusal> {
+        let set = self.resolve(bucket).1.placement.replica_set().clone();
+        let (wanted, name) = (
+            WantedSet::new(changes, now.consistency),
+            self.set_name(&set),
+        );
+        let is_met = layouts.writing().any(|one| wanted.is_met_by(&set, one));
+        if is_met && wanted.name.is_none_or(|wanted| wanted == name) {
+            return Ok(());
+        }
+        Err(Refusal::Conflict(format!(
+            "bucket '{bucket}' is in the replica set '{name}', which has {}: `quorate replica-set \
+             alter {name}` changes n and regions for all its buckets. To move one bucket to \
+             another set, export it and import it into a new bucket",
+            replication_text(&set, layouts)
+        )))
+    }
+
+    /// Checks the alterations of the next layout against the buckets.
+    ///
+    /// # Errors
+    /// A refusal, if a set is unknown, or if a bucket has a quorum that could never be met.
+    pub(crate) fn check_alterations(
+        &self,
+        alterations: &[Alteration],
+        next: &Layout,
+    ) -> Result<(), Refusal> {
+        for Alteration { set, .. } in alterations {
+            let (id, name) = (set.id(), self.set_name(set));
+            if self.placement(id).is_none() {
+                return Err(Refusal::NotFound(format!(
+                    "there is no replica set '{name}': see `quorate replica-set list`"
+                )));
+            }
+            let replicas = next.primaries(Partition(0), set).len();
+            let buckets = self.known.values();
+            for known in buckets.filter(|known| known.policy.placement.set() == id) {
+                let quorums = known.entry.properties.iter().flat_map(Properties::quorums);
+                for (property, quorum) in quorums {
+                    if let Some(Quorum::Count(count)) = quorum
+                        && usize::from(count) > replicas
+                    {
+                        return Err(Refusal::Impossible(format!(
+                            "bucket '{}' has {property}={count}, and the replica set '{name}' \
+                             would have {replicas} replicas of each key: lower the quorum first",
+                            known.entry.name
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Chooses among the existing sets with a name. There are several only if they were created at the
+/// same time with different properties.
+fn join_named_set(
+    name: &str,
+    sets: &[&ReplicaSet],
+    action: &BucketAction,
+    mut wanted: WantedSet<'_>,
+    layouts: &Layouts,
+) -> Result<ReplicaSet, Refusal> {
+    // The set may have been altered since a backup. It must only have gained no region.
+    let mut allowed = None;
+    if matches!(action, BucketAction::Restore(_)) {
+        (wanted.n, allowed) = (None, wanted.regions.take().flatten());
+    }
+    let is_allowed = |set: &ReplicaSet, layout: &Layout| {
+        let present = layout.replication(set);
+        let mut with_copies = layout.regions().filter(|region| present.covers(region));
+        (allowed.as_ref()).is_none_or(|all| with_copies.all(|r| all.iter().any(|a| a == r)))
+    };
+    let fits = |set: &&&ReplicaSet| {
+        wanted.is_met_always_by(set, layouts) && layouts.writing().all(|l| is_allowed(set, l))
+    };
+    if let Some(set) = sets.iter().find(fits) {
+        return Ok((*set).clone());
+    }
+    let why = if sets[0].is_linearizable != wanted.consistency.is_linearizable() {
+        let has = if sets[0].is_linearizable {
+            Consistency::Linearizable
+        } else {
+            Consistency::Eventual
+        };
+        format!("has buckets with consistency={has}: give the same consistency, or another set")
+    } else if wanted.is_met_by(sets[0], layouts.newest()) && is_allowed(sets[0], layouts.newest()) {
+        "is being altered: wait until `quorate cluster progress` ends".to_owned()
+    } else {
+        let has = replication_text(sets[0], layouts);
+        format!("has {has}: leave out n and regions, or give another set")
+    };
+    Err(Refusal::Conflict(format!("the replica set '{name}' {why}")))
+}
+
+/// The replication of a set in the latest layout, such as `n=3 in eu, us`.
+fn replication_text(set: &ReplicaSet, layouts: &Layouts) -> String {
+    let present = layouts.newest().replication(set);
+    let regions = present.regions.map(|regions| regions.join(", "));
+    let regions = regions.as_deref().unwrap_or("all regions");
+    format!("n={} in {regions}", present.n)
+}

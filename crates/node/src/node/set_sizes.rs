@@ -1,0 +1,183 @@
+//! Estimates the bytes of each replica set on this node, for the status.
+//!
+//! The Merkle trees count the keys, and a random sample gives the mean size of a record. The leaves
+//! of a tree are in the order of their hashes, so its first leaves are such a sample. Only requests
+//! for the status take samples. A sample may miss large records that are less than 1 % of the keys.
+//!
+//! The status must not wait for a slow disk. There, the scrubbed vnodes are the sample.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use quorate_protocol::{SetStatus, VnodeId};
+use quorate_ring::ReplicaSetId;
+use quorate_storage::Storage;
+
+use crate::cluster::placement::Placement;
+use crate::context::NodeContext;
+use crate::node::Node;
+use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::rows::records;
+use crate::replica::units::{SEEK_UNITS, cost};
+use crate::time::Time;
+
+/// The cost of all samples of one status: about 110 small records, or 4 MiB.
+const STATUS_UNITS: usize = 1024;
+/// A sample has at most this many records of one vnode, because groups of keys make vnodes differ.
+const RECORDS_PER_VNODE: usize = 16;
+/// A sample is replaced after this time, or when the number of keys has changed by an eighth.
+const SAMPLE_VALID_FOR: Duration = Duration::from_secs(10);
+
+/// The latest sample of each replica set.
+#[derive(Debug, Default)]
+pub(crate) struct SetSizes(BTreeMap<ReplicaSetId, Sample>);
+
+#[derive(Debug, Default)]
+struct Sample {
+    /// The mean size of a key with its record, in bytes. `None` before the first sample.
+    record_bytes: Option<u64>,
+    taken_at: Time,
+    /// The number of keys at that time.
+    keys: u64,
+}
+
+impl Sample {
+    fn is_valid(&self, now: Time, keys: u64) -> bool {
+        now.since(self.taken_at) < SAMPLE_VALID_FOR && keys.abs_diff(self.keys) <= self.keys / 8
+    }
+}
+
+/// The keys of a replica set on this node.
+struct SetKeys {
+    count: u64,
+    /// The vnodes that have keys.
+    vnodes: Vec<VnodeId>,
+}
+
+impl SetKeys {
+    /// Extrapolates from the trees that are loaded.
+    fn of(cx: &NodeContext, placement: &Placement) -> Self {
+        let (mut all, mut loaded, mut count, mut vnodes) = (0_u64, 0_u64, 0_u64, Vec::new());
+        for vnode in placement.own_vnodes() {
+            all += 1;
+            if let Some(sums) = cx.replica.sums(vnode) {
+                loaded += 1;
+                count += sums.tree.count();
+                vnodes.extend((!sums.tree.is_empty()).then_some(vnode));
+            }
+        }
+        // Each node begins elsewhere, so the errors of the nodes cancel out in their sum.
+        let first = cx.config.me.0 % vnodes.len().max(1) as u64;
+        vnodes.rotate_left(first as usize);
+        let count = (count * all).checked_div(loaded).unwrap_or(0);
+        SetKeys { count, vnodes }
+    }
+}
+
+impl SetSizes {
+    /// The bytes of each replica set in use. Replaces the outdated samples that fit into the limit.
+    fn estimate(&mut self, cx: &NodeContext) -> BTreeMap<ReplicaSetId, u64> {
+        let in_use = cx.buckets.placements_in_use();
+        let sets = BTreeMap::from_iter(in_use.map(|p| (p.set(), SetKeys::of(cx, p))));
+        self.0.retain(|set, _| sets.contains_key(set));
+        let mut outdated = Vec::from_iter(sets.iter().filter(|(set, keys)| {
+            let sample = self.0.entry(**set).or_default();
+            keys.count > 0 && !sample.is_valid(cx.now, keys.count)
+        }));
+        outdated.sort_by_key(|(set, _)| self.0[*set].taken_at);
+        let (storage, mut left) = (cx.replica.storage(), STATUS_UNITS);
+        let units = STATUS_UNITS / outdated.len().max(1);
+        for (set, keys) in outdated {
+            let records = if storage.is_slow() {
+                Records::scrubbed(cx, &keys.vnodes)
+            } else if left > 0 {
+                Records::read(storage, &keys.vnodes, units)
+            } else {
+                break;
+            };
+            left = left.saturating_sub(records.units);
+            if let Some(bytes) = records.bytes.checked_div(records.count) {
+                let sample = Sample {
+                    record_bytes: Some(bytes),
+                    taken_at: cx.now,
+                    keys: keys.count,
+                };
+                self.0.insert(*set, sample);
+            }
+        }
+        // Until a set has a sample, assume that its records are like all others on the disk.
+        let all_keys: u64 = sets.values().map(|keys| keys.count).sum();
+        let usual_bytes = cx.host_stats.disk_bytes / all_keys.max(1);
+        let sizes = sets.iter().map(|(set, keys)| {
+            let record_bytes = self.0[set].record_bytes.unwrap_or(usual_bytes);
+            (*set, keys.count.saturating_mul(record_bytes))
+        });
+        sizes.collect()
+    }
+}
+
+/// The records of a sample.
+#[derive(Default)]
+struct Records {
+    count: u64,
+    bytes: u64,
+    /// The cost of reading them.
+    units: usize,
+}
+
+impl Records {
+    /// The records that the latest scrubs of these vnodes have found.
+    fn scrubbed(cx: &NodeContext, vnodes: &[VnodeId]) -> Self {
+        let mut found = Records::default();
+        for size in vnodes.iter().filter_map(|id| cx.replica.scrubbed_size(*id)) {
+            found.count += size.records;
+            found.bytes += size.bytes;
+        }
+        found
+    }
+
+    /// Reads the records of the first leaves of these vnodes, for about `units` units. Skips what
+    /// cannot be read.
+    fn read(storage: &dyn Storage, vnodes: &[VnodeId], units: usize) -> Self {
+        let mut read = Records::default();
+        for vnode in vnodes {
+            let mut rows = Vec::new();
+            let _ = leaves::visit(storage, &leaves::of_vnode(*vnode), |row, _| {
+                rows.push(row.to_vec());
+                if rows.len() < RECORDS_PER_VNODE {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            });
+            for leaf in rows.iter().filter_map(|row| Leaf::parse(row)) {
+                read.units += SEEK_UNITS;
+                if let Ok(record) = records::get_encoded(storage, leaf.at) {
+                    read.count += 1;
+                    read.bytes += (leaf.at.key.len() + record.len()) as u64;
+                    read.units += cost(&record);
+                }
+                if read.units >= units {
+                    return read;
+                }
+            }
+        }
+        read
+    }
+}
+
+impl Node {
+    /// The status of each replica set that is in use, or that this node erases.
+    pub(super) fn set_statuses(&mut self) -> Vec<SetStatus> {
+        let sizes = self.set_sizes.estimate(&self.cx);
+        let stages = self.membership.erasure_stages(&self.cx);
+        let sets = BTreeSet::from_iter(sizes.keys().chain(stages.keys()));
+        let statuses = sets.into_iter().map(|set| SetStatus {
+            set: *set,
+            bytes: sizes.get(set).copied().unwrap_or(0),
+            erasure: stages.get(set).copied(),
+        });
+        statuses.collect()
+    }
+}

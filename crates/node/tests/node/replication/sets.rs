@@ -1,0 +1,240 @@
+//! What users see of replica sets, and which set a new bucket gets.
+
+use quorate_protocol::{Answer, BucketAction, Header, NAMED_SETS_MAX, Refusal, Request};
+
+use super::{
+    alter, begin_alter, create, default_set, describe, finish, five_nodes, given, holders, only_in,
+    set_of, two_regions, with_n,
+};
+use crate::harness::*;
+
+/// The answer to the creation of another bucket with these properties.
+fn try_create(c: &mut Cluster, words: &str) -> Answer {
+    c.call_and_wait(0, bucket("another", BucketAction::Create(given(words))))
+}
+
+/// Keeps new replicas from their bootstrap.
+fn pause(c: &mut Cluster) {
+    c.ask(0, Request::SetThrottle(Some(0)));
+    c.settle();
+}
+
+#[test]
+fn a3_descriptions_have_the_present_replication() {
+    let mut c = two_regions();
+    create(&mut c, BUCKET, "n=2 regions=eu");
+    let set = set_of(&mut c, BUCKET);
+    alter(&mut c, &set, only_in(&["us"]));
+    let described = describe(&mut c, BUCKET);
+    assert_eq!(described.n, 3);
+    assert_eq!(described.regions, Some(vec!["us".to_owned()]));
+    assert_eq!(described.home.as_deref(), Some("us"));
+    let listed = c.call(4, Request::Buckets);
+    assert_eq!(listed, Answer::Buckets(vec![described]));
+}
+
+#[test]
+fn a3_a_change_of_a_bucket_may_repeat_only_the_present_replication() {
+    let mut c = five_nodes();
+    let created = create(&mut c, BUCKET, "n=2 replica_set=shop");
+    let set = set_of(&mut c, BUCKET);
+    alter(&mut c, &set, with_n(4));
+    let changed = c.manage(0, BucketAction::Set(given("n=4 replica_set=shop r=4")));
+    assert_eq!(changed.generation, created.generation);
+    assert_eq!(changed.replica_set_id, created.replica_set_id);
+    for words in ["n=2", "regions=here", "replica_set=default"] {
+        let answer = c.call(0, bucket(BUCKET, BucketAction::Set(given(words))));
+        let why = answer.why(Refusal::Conflict);
+        assert_says(&why, "which has n=4 in all regions");
+        assert_says(&why, "`quorate replica-set alter shop`");
+        assert_says(&why, "export it and import it");
+    }
+}
+
+#[test]
+fn a4_a_bucket_gets_three_copies_after_default_has_five() {
+    let mut c = five_nodes();
+    alter(&mut c, &default_set(), with_n(5));
+    let three = create(&mut c, "three", "n=3");
+    assert_eq!(three.n, 3);
+    assert_eq!(set_of(&mut c, "three").salt, 1);
+    c.store(0, put(KEY, "v").in_bucket("three"));
+    assert_eq!(holders(&c, "three", KEY).len(), 3);
+
+    let second = create(&mut c, "second", "n=3");
+    assert_eq!(second.replica_set_id, three.replica_set_id);
+    for (name, words) in [("five", "n=5"), ("plain", "")] {
+        let created = create(&mut c, name, words);
+        assert_eq!((&*created.replica_set, created.n), ("default", 5));
+    }
+}
+
+#[test]
+fn a4_a_bucket_that_names_its_replication_joins_no_set_that_is_being_altered() {
+    let mut c = five_nodes();
+    pause(&mut c);
+    begin_alter(&mut c, &default_set(), with_n(5));
+    for n in [3, 5] {
+        let created = create(&mut c, &format!("with-{n}"), &format!("n={n}"));
+        assert_eq!(created.n, n);
+        assert_ne!(created.replica_set, "default");
+    }
+    assert_eq!(create(&mut c, "plain", "").replica_set, "default");
+    assert_eq!(c.versions(0), (1, Some(2)));
+}
+
+#[test]
+fn a4_unnamed_buckets_share_a_set_if_n_regions_and_consistency_are_equal() {
+    let mut c = Cluster::of(3);
+    let mut ids = Vec::new();
+    for (at, words) in [
+        "n=3",
+        "n=2",
+        "n=2 regions=here",
+        "n=2 regions=here consistency=linearizable",
+        "n=2 replica_set=shop",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let id = create(&mut c, &format!("first-{at}"), words).replica_set_id;
+        let second = create(
+            &mut c,
+            &format!("second-{at}"),
+            &format!("{words} kind=set"),
+        );
+        assert_eq!(second.replica_set_id, id, "{words}");
+        assert!(!ids.contains(&id), "{words}");
+        ids.push(id);
+    }
+    assert_eq!(ids[0], default_set().id());
+}
+
+#[test]
+fn a4_the_buckets_of_a_named_set_change_together_and_alone() {
+    let mut c = five_nodes();
+    for name in ["orders", "carts"] {
+        assert_eq!(create(&mut c, name, "replica_set=shop").replica_set, "shop");
+    }
+    for name in ["orders", "carts", BUCKET] {
+        c.store(0, put(KEY, "v").in_bucket(name));
+    }
+    let shop = set_of(&mut c, "orders");
+    alter(&mut c, &shop, with_n(5));
+    let counts = ["orders", "carts", BUCKET].map(|name| holders(&c, name, KEY).len());
+    assert_eq!(counts, [5, 5, 3]);
+
+    // Only a bucket that names the set joins it.
+    let named = create(&mut c, "named", "replica_set=shop");
+    assert_eq!((named.replica_set_id, named.n), (shop.id(), 5));
+    assert_ne!(create(&mut c, "unnamed", "n=5").replica_set_id, shop.id());
+}
+
+#[test]
+fn a4_a_bucket_cannot_contradict_its_named_set() {
+    let mut c = five_nodes();
+    create(&mut c, "orders", "n=2 replica_set=shop");
+    for (words, says) in [
+        ("n=3", "has n=2 in all regions"),
+        ("regions=here", "has n=2 in all regions"),
+        ("consistency=linearizable", "consistency=eventual"),
+    ] {
+        let answer = try_create(&mut c, &format!("replica_set=shop {words}"));
+        assert_says(&answer.why(Refusal::Conflict), says);
+    }
+    let shop = set_of(&mut c, "orders");
+    begin_alter(&mut c, &shop, with_n(4));
+    let answer = try_create(&mut c, "replica_set=shop n=4");
+    assert_says(&answer.why(Refusal::Conflict), "is being altered");
+}
+
+#[test]
+fn a4_a_name_is_used_again_without_the_alterations_of_its_earlier_set() {
+    let mut c = five_nodes();
+    let earlier = create(&mut c, BUCKET, "replica_set=shop");
+    let shop = set_of(&mut c, BUCKET);
+    alter(&mut c, &shop, with_n(5));
+    c.manage(0, BucketAction::Drop);
+    let later = create(&mut c, "orders", "replica_set=shop");
+    assert_eq!((&*later.replica_set, later.n), ("shop", 3));
+    assert_ne!(later.replica_set_id, earlier.replica_set_id);
+}
+
+#[test]
+fn a4_names_of_sets_are_checked_and_limited() {
+    let mut c = Cluster::of(3);
+    for (name, says) in [
+        ("quorate.cluster", "reserved"),
+        ("quorate.later", "reserved"),
+        ("auto-1", "reserved"),
+        ("a/b", "only letters"),
+    ] {
+        let answer = try_create(&mut c, &format!("replica_set={name}"));
+        assert_says(&answer.why(Refusal::Impossible), says);
+    }
+    for i in 0..NAMED_SETS_MAX {
+        create(&mut c, &format!("b{i}"), &format!("replica_set=set-{i}"));
+    }
+    let answer = try_create(&mut c, "replica_set=one-more");
+    assert_says(&answer.why(Refusal::Impossible), "limit");
+
+    // The vnodes of a set without buckets stay in memory.
+    c.call_and_wait(0, bucket("b1", BucketAction::Drop))
+        .bucket();
+    let answer = try_create(&mut c, "replica_set=one-more");
+    assert_says(&answer.why(Refusal::Impossible), "limit");
+
+    // The limit does not apply to existing sets and to unnamed ones.
+    let unnamed = create(&mut c, "unnamed", "n=2").replica_set;
+    for name in ["set-0", "default", unnamed.as_str()] {
+        let joined = create(
+            &mut c,
+            &format!("in-{name}"),
+            &format!("replica_set={name}"),
+        );
+        assert_eq!(joined.replica_set, name);
+    }
+}
+
+/// The set may have been altered since the backup.
+#[test]
+fn a4_a_restore_joins_its_named_set_unless_that_has_gained_a_region() {
+    let mut c = two_regions();
+    let shop = create(&mut c, "orders", "n=2 regions=eu replica_set=shop");
+    let mut restore = |name: &str, regions: &str| {
+        let changes = given(&format!("n=3 regions={regions} replica_set=shop"));
+        c.call_and_wait(0, bucket(name, BucketAction::Restore(changes)))
+    };
+    let joined = restore("carts", "eu,us").bucket();
+    assert_eq!((joined.replica_set_id, joined.n), (shop.replica_set_id, 2));
+    assert_says(&restore("local", "us").why(Refusal::Conflict), "n=2 in eu");
+}
+
+#[test]
+fn a12_a_pause_holds_an_alteration_that_copies_no_data() {
+    let mut c = two_regions();
+    pause(&mut c);
+    begin_alter(&mut c, &default_set(), only_in(&["eu"]));
+    c.run_for(20 * SECOND);
+    assert_eq!(c.versions(0), (1, Some(2)));
+    c.ask(0, Request::SetThrottle(None));
+    finish(&mut c);
+}
+
+#[test]
+fn a4_a_limited_credential_joins_named_sets_but_creates_none() {
+    let mut c = Cluster::of(3);
+    create(&mut c, "orders", "replica_set=shop");
+    let mut create_limited = |name: &str, words: &str| {
+        let header = Header {
+            limited_to: vec!["cart*".to_owned()],
+            ..Header::default()
+        };
+        let caller = c.ask_as(0, header, bucket(name, BucketAction::Create(given(words))));
+        c.wait_for(caller)
+    };
+    let joined = create_limited("cart1", "replica_set=shop").bucket();
+    assert_eq!(joined.replica_set, "shop");
+    let refused = create_limited("cart2", "replica_set=mine");
+    assert_says(&refused.why(Refusal::Impossible), "limited");
+}

@@ -1,0 +1,51 @@
+//! What nodes tell operators about replica sets.
+
+use quorate_ring::{ReplicaSet, ReplicaSetId};
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+
+/// The maximum number of replica sets that clients have named. Each set has its own vnodes, so it
+/// costs every node memory and anti-entropy exchanges.
+pub const NAMED_SETS_MAX: usize = 32;
+
+/// A replica set, and the name by which operators know it. Two sets have the same name only if
+/// clients have created them at the same time with different properties.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct NamedSet {
+    /// See [`ReplicaSet::display_name`].
+    pub name: String,
+    /// The set. [`Layout::replication`](quorate_ring::Layout::replication) gives its present `n`
+    /// and regions.
+    #[cfg_attr(test, proptest(strategy = "whole_set()"))]
+    pub set: ReplicaSet,
+}
+
+/// What one node stores of a replica set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct SetStatus {
+    /// The set.
+    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
+    pub set: ReplicaSetId,
+    /// An estimate of the size of its records on this node, in bytes.
+    pub bytes: u64,
+    /// What is left of the set on this node, if the node's region has left the set.
+    pub erasure: Option<ErasureStage>,
+}
+
+/// How far a node has erased a replica set that its region has left. The stages are in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum ErasureStage {
+    /// A layout in which the region has copies is still live.
+    Serving,
+    /// The node deletes its records.
+    Cleanup,
+    /// The node delivers its hints.
+    Handoff,
+    /// The node rewrites its files, because these still contain the deleted data.
+    Compaction,
+}

@@ -1,0 +1,198 @@
+//! The replication of a replica set in one layout, as `ALTER KEYSPACE` changes it in Cassandra.
+//!
+//! The id of a replica set is part of stored keys, so it never changes. A layout has a table with a
+//! row for each set that was altered. A set without a row has its initial replication.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::LayoutError;
+use crate::ids::ReplicaSetId;
+use crate::layout::Layout;
+use crate::replica_set::{ReplicaSet, checked_regions};
+use crate::spec::{self, NodeSpec};
+
+/// The maximum number of replica sets that were ever altered. Each takes a row in every layout.
+pub const ALTERED_SETS_MAX: usize = 1024;
+
+/// Where the copies of a replica set are.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replication {
+    /// Copies in each region. A region with fewer machines has one copy on each machine.
+    pub n: u8,
+    /// The regions. `None` means every region of the layout.
+    pub regions: Option<Vec<String>>,
+    /// The *home region*. Its primaries come first in each preference list, so it has the write
+    /// owners. In an [`Alteration`], `None` keeps the home region if the set stays there. In a
+    /// layout, `None` means that no region of the set has nodes.
+    pub home: Option<String>,
+}
+
+impl Replication {
+    /// Whether this region has copies, or gets them when it has nodes.
+    #[must_use]
+    pub fn covers(&self, region: &str) -> bool {
+        let named = self.regions.as_ref();
+        named.is_none_or(|names| names.iter().any(|name| name == region))
+    }
+}
+
+/// A change of the replication of one replica set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alteration {
+    /// The set.
+    pub set: ReplicaSet,
+    /// Its replication in the next layout.
+    pub to: Replication,
+}
+
+/// The regions of a layout in the order of their age, and the rows of the altered replica sets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReplicationTable {
+    /// The regions that have nodes, the oldest first.
+    pub(crate) regions: Vec<String>,
+    pub(crate) rows: BTreeMap<ReplicaSetId, Replication>,
+}
+
+impl ReplicationTable {
+    /// The table for these nodes, which are sorted by id. Regions that are new come last, in the
+    /// order of their first nodes. A set whose home region has left gets its oldest region.
+    pub(crate) fn for_nodes(mut self, nodes: &[NodeSpec]) -> Self {
+        let mut regions: Vec<String> = Vec::new();
+        let has_nodes = |region: &&String| nodes.iter().any(|node| node.region == **region);
+        let kept = self.regions.iter().filter(has_nodes);
+        for region in kept.chain(nodes.iter().map(|node| &node.region)) {
+            if !regions.contains(region) {
+                regions.push(region.clone());
+            }
+        }
+        for row in self.rows.values_mut() {
+            row.home = home_of(row, &regions);
+        }
+        self.regions = regions;
+        self
+    }
+
+    /// The greatest `n` of the altered sets in a region, or 0.
+    pub(crate) fn n_max_in(&self, region: &str) -> u8 {
+        let rows = self.rows.values().filter(|row| row.covers(region));
+        rows.map(|row| row.n).max().unwrap_or(0)
+    }
+
+    /// Checks the bounds of the table, and sorts the regions of each row.
+    pub(crate) fn checked(mut self) -> Result<Self, LayoutError> {
+        if self.rows.len() > ALTERED_SETS_MAX {
+            return Err(LayoutError::TooManyAlteredSets);
+        }
+        for row in self.rows.values_mut() {
+            spec::check_copies(row.n)?;
+            row.regions = checked_regions(row.regions.take())?;
+        }
+        Ok(self)
+    }
+}
+
+/// The given home region, if the set has copies there. Otherwise the oldest region with copies.
+fn home_of(replication: &Replication, regions_by_age: &[String]) -> Option<String> {
+    let mut with_copies = regions_by_age.iter().filter(|r| replication.covers(r));
+    let given = with_copies
+        .clone()
+        .find(|region| Some(*region) == replication.home.as_ref());
+    given.or_else(|| with_copies.next()).cloned()
+}
+
+impl Layout {
+    /// The replication of a replica set in this layout, with its home region.
+    #[must_use]
+    pub fn replication(&self, set: &ReplicaSet) -> Replication {
+        let table = self.table();
+        if !table.rows.is_empty()
+            && let Some(row) = table.rows.get(&set.id())
+        {
+            return row.clone();
+        }
+        let mut initial = Replication {
+            n: set.n,
+            regions: set.regions.clone(),
+            home: None,
+        };
+        initial.home = home_of(&initial, &table.regions);
+        initial
+    }
+
+    /// The replica sets that this or an earlier layout has altered, each with its replication.
+    #[must_use]
+    pub fn altered_sets(&self) -> &BTreeMap<ReplicaSetId, Replication> {
+        &self.table().rows
+    }
+
+    /// The regions that have nodes, in the order in which they joined the cluster. Regions that
+    /// joined together are in the order of their lowest node ids.
+    #[must_use]
+    pub fn regions_by_age(&self) -> &[String] {
+        &self.table().regions
+    }
+
+    /// The table of the next layout, which has these nodes.
+    pub(crate) fn next_table(
+        &self,
+        nodes: &[NodeSpec],
+        alterations: &[Alteration],
+    ) -> Result<ReplicationTable, LayoutError> {
+        let mut table = self.table().clone();
+        for Alteration { set, to } in alterations {
+            let before = self.replication(set);
+            let row = Replication {
+                n: to.n,
+                regions: checked_regions(to.regions.clone())?,
+                home: to.home.clone().or_else(|| before.home.clone()),
+            };
+            check_alteration(set, &before, to, nodes)?;
+            table.rows.insert(set.id(), row);
+        }
+        Ok(table.checked()?.for_nodes(nodes))
+    }
+}
+
+/// Checks that a set can have this replication on these nodes. An `n` or a region that the set had
+/// `before` stays valid, even if nodes have left since.
+fn check_alteration(
+    set: &ReplicaSet,
+    before: &Replication,
+    to: &Replication,
+    nodes: &[NodeSpec],
+) -> Result<(), LayoutError> {
+    spec::check_copies(to.n)?;
+    if set.is_of_cluster() {
+        return Err(LayoutError::ClusterSetAltered);
+    }
+    if set.is_linearizable && to.regions.is_none() {
+        return Err(LayoutError::LinearizableInAllRegions);
+    }
+    let machines = crate::machines::by_region(nodes);
+    let was_named = |region: &String| before.regions.iter().flatten().any(|r| r == region);
+    let added = to.regions.iter().flatten().filter(|r| !was_named(r));
+    if let Some(missing) = added
+        .chain(&to.home)
+        .find(|region| !machines.contains_key(region.as_str()))
+    {
+        return Err(LayoutError::UnknownRegion {
+            region: crate::error::excerpt(missing),
+            known: machines.keys().map(|name| (*name).to_owned()).collect(),
+        });
+    }
+    if let Some(home) = to.home.as_ref().filter(|home| !to.covers(home)) {
+        return Err(LayoutError::HomeWithoutCopies(home.clone()));
+    }
+    for (region, machines) in machines {
+        if to.n > before.n && to.covers(region) && usize::from(to.n) > machines.len() {
+            return Err(LayoutError::TooFewMachines {
+                n: to.n,
+                region: region.to_owned(),
+                machines: machines.len(),
+            });
+        }
+    }
+    Ok(())
+}
