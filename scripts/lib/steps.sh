@@ -79,7 +79,8 @@ step_fresh_seeds() {
     local profile first=$((EPOCHSECONDS * 100000))
     lower_priority
     for profile in short losses changes handovers updates regions retirements hiccups idle-peers \
-        linearizable linearizable-handovers linearizable-cuts linearizable-moves; do
+        alterations home-moves linearizable linearizable-handovers linearizable-cuts \
+        linearizable-moves; do
         "${binary:-$target/debug/quorate}" sim --profile $profile \
             --seeds "$first..$((first + ${FRESH_SEEDS:-50}))"
     done

@@ -214,6 +214,14 @@ impl Faults {
                 ..Faults::none()
             };
         }
+        if profile.home_moves {
+            return Faults {
+                region_delay_us: [5_000, 20_000, 50_000][rng.random_range(0..3)],
+                // Otherwise the copies of a write would reach the other regions before any rival.
+                copy_queue_us_max: 300_000,
+                ..Faults::none()
+            };
+        }
         if !profile.faults || (!profile.losses && rng.random_bool(0.1)) {
             return Faults {
                 // If messages take long, more requests overlap.

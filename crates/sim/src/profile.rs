@@ -17,6 +17,11 @@ pub struct Profile {
     pub losses: bool,
     /// Whether operators change the layout.
     pub changes: bool,
+    /// Whether these changes also alter the replication of replica sets. With one region, they do
+    /// so only in some seeds.
+    pub alterations: bool,
+    /// Whether the only clients contend for keys from all regions, and must never fail.
+    pub home_moves: bool,
     /// Whether operators update the nodes to a version with a new level, and back.
     pub updates: bool,
     /// Whether operators restart one node after the other.
@@ -62,6 +67,8 @@ impl Profile {
         faults: true,
         losses: false,
         changes: false,
+        alterations: false,
+        home_moves: false,
         updates: false,
         restarts: false,
         retirements: false,
@@ -94,18 +101,39 @@ impl Profile {
         ..Profile::SHORT
     };
     /// All faults, and operators often change the layout: nodes join, leave, replace others, and
-    /// get other weights.
+    /// get other weights. In some seeds, operators also raise and lower `n`.
     pub const CHANGES: Profile = Profile {
         name: "changes",
         changes: true,
+        alterations: true,
         spares: 2,
         ..Profile::SHORT
+    };
+    /// All faults in two or three regions. Operators raise and lower `n`, add and remove regions,
+    /// and move home regions, while nodes join and leave. Clients create buckets meanwhile.
+    pub const ALTERATIONS: Profile = Profile {
+        name: "alterations",
+        regions: 2,
+        copies: 2,
+        nodes: (5, 6),
+        partitions: 2,
+        operations: (60, 140),
+        ..Profile::CHANGES
+    };
+    /// The same alterations without faults, and with the same nodes. Conditional writes from all
+    /// regions must have one winner, and no request may fail.
+    pub const HOME_MOVES: Profile = Profile {
+        name: "home-moves",
+        faults: false,
+        home_moves: true,
+        spares: 0,
+        ..Profile::ALTERATIONS
     };
     /// Changes of the layout without faults. There is only latency.
     pub const MOVES: Profile = Profile {
         name: "moves",
         faults: false,
-        ..Profile::CHANGES
+        ..Profile::CHANGES.without_alterations()
     };
     /// Like [`Profile::MOVES`], and operators restart one node after the other. So the first
     /// replica of a key changes often. Every seed has Redis clients, whose commands must stay
@@ -120,13 +148,13 @@ impl Profile {
     pub const UPDATES: Profile = Profile {
         name: "updates",
         updates: true,
-        ..Profile::CHANGES
+        ..Profile::CHANGES.without_alterations()
     };
     /// Like [`Profile::CHANGES`], with so many nodes that each monitors only some of its peers.
     pub const IDLE_PEERS: Profile = Profile {
         name: "idle-peers",
         nodes: (7, 10),
-        ..Profile::CHANGES
+        ..Profile::CHANGES.without_alterations()
     };
     /// Like [`Profile::CHANGES`], but with a hundred nodes. A seed takes a minute or two of real
     /// time.
@@ -135,7 +163,7 @@ impl Profile {
         nodes: (90, 90),
         spares: 10,
         partitions: 64,
-        ..Profile::CHANGES
+        ..Profile::CHANGES.without_alterations()
     };
     /// All faults, in two regions that are far from each other. Sometimes one region is cut off
     /// from the other. Some buckets are restricted to one region.
@@ -179,7 +207,7 @@ impl Profile {
         ..Profile::CALM
     };
     /// Linearizable buckets under all faults that they must survive. A seed has three or five
-    /// replicas, in one or three regions.
+    /// replicas, in one or three regions. In some seeds, operators alter their replica set.
     pub const LINEARIZABLE: Profile = Profile {
         name: "linearizable",
         linearizable: true,
@@ -192,7 +220,7 @@ impl Profile {
         name: "linearizable-handovers",
         faults: false,
         restarts: true,
-        ..Profile::LINEARIZABLE
+        ..Profile::LINEARIZABLE.without_alterations()
     };
     /// Linearizable buckets, while one link is cut or a minority is down. Each client must succeed
     /// within three seconds.
@@ -201,7 +229,7 @@ impl Profile {
         faults: false,
         changes: false,
         cuts: true,
-        ..Profile::LINEARIZABLE
+        ..Profile::LINEARIZABLE.without_alterations()
     };
     /// Linearizable buckets, whose replicas all move at once. Then their owner is declared dead,
     /// but keeps running and still reaches one replica.
@@ -212,15 +240,17 @@ impl Profile {
         nodes: (3, 3),
         spares: 3,
         partitions: 1,
-        ..Profile::LINEARIZABLE
+        ..Profile::LINEARIZABLE.without_alterations()
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 26] = [
+    pub const ALL: [Profile; 28] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
         Profile::CHANGES,
+        Profile::ALTERATIONS,
+        Profile::HOME_MOVES,
         Profile::MOVES,
         Profile::HANDOVERS,
         Profile::UPDATES,
@@ -295,6 +325,20 @@ impl Profile {
                 ..small
             },
         }
+    }
+
+    /// The same profile, in which all replica sets keep their initial replication.
+    #[must_use]
+    pub const fn without_alterations(self) -> Profile {
+        Profile {
+            alterations: false,
+            ..self
+        }
+    }
+
+    /// Whether this is `alterations` or `home-moves`. Their seeds are short, and have few clients.
+    pub(crate) fn is_about_alterations(&self) -> bool {
+        self.alterations && self.regions > 1 && !self.linearizable
     }
 
     /// The same profile with a deliberate defect.
@@ -484,6 +528,23 @@ pub enum Mutant {
     RowNotCopied,
     /// An acceptor votes for any layout version (against rule L11).
     UnfencedVote,
+    /// Coordinators compute the majority of a write from the initial number of replicas (against
+    /// rule A2).
+    CountInitialReplicas,
+    /// The description of a bucket shows the initial replication of its set (against rule A3).
+    DescribeInitialSet,
+    /// A new bucket joins the set that began with the wanted replication, although that set was
+    /// altered since (against rule A4).
+    ReuseAlteredSet,
+    /// The proposer of an alteration knows no numeric quorum of a bucket (against rule A6).
+    AllowImpossibleQuorum,
+    /// While the home region moves, an owner's writes are acknowledged although the other home does
+    /// not have them (against rule A9).
+    SkipOtherHome,
+    /// A node keeps the records of a set of which it is no replica any more (against rule A11).
+    KeepErasedRecords,
+    /// A node reports no erasure as soon as its region leaves a set (against rule A11).
+    ReportErasedEarly,
 }
 
 impl Mutant {
@@ -510,15 +571,22 @@ impl Mutant {
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,
             Mutant::BootstrapNothing | Mutant::WriteNewAlone | Mutant::AcceptAnyLayout => {
-                Profile::CHANGES
+                Profile::CHANGES.without_alterations()
             }
+            Mutant::CountInitialReplicas
+            | Mutant::DescribeInitialSet
+            | Mutant::ReuseAlteredSet
+            | Mutant::AllowImpossibleQuorum
+            | Mutant::KeepErasedRecords
+            | Mutant::ReportErasedEarly => Profile::ALTERATIONS,
+            Mutant::SkipOtherHome => Profile::HOME_MOVES,
             Mutant::IgnoresAccepted
             | Mutant::IgnoresPromise
             | Mutant::NoCatchUp
             | Mutant::UnconfirmedRead
             | Mutant::MergeBeforeChosen
             | Mutant::TearEntries
-            | Mutant::TrimsEarly => Profile::LINEARIZABLE,
+            | Mutant::TrimsEarly => Profile::LINEARIZABLE.without_alterations(),
             Mutant::RowNotCopied | Mutant::UnfencedVote => Profile::LINEARIZABLE_MOVES,
             _ => Profile::SHORT,
         }

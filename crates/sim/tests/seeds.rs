@@ -100,7 +100,7 @@ fn seeds_with_changes_of_the_layout_hold() {
     // In seed 143, a put to a node that does not know the kind of its bucket yet meets a new
     // layout. In the last seed, clock skew lets an `lww` put lose against an earlier one.
     let seeds = (0..60).chain([143, 179_846_810_119_468]);
-    let changes = seeds.map(|seed| (seed, Profile::CHANGES));
+    let changes = seeds.map(|seed| (seed, Profile::CHANGES.without_alterations()));
     // Some layout changes were overtaken by others, and some nodes were lost for good.
     let sometimes = [
         "LayoutOvertaken",
@@ -109,6 +109,34 @@ fn seeds_with_changes_of_the_layout_hold() {
         "change with full disks",
     ];
     hold(moves.chain(changes), &sometimes);
+}
+
+#[test]
+fn seeds_with_changes_of_n_hold() {
+    first_seeds_hold(12, &Profile::CHANGES, &["n raised", "n lowered"]);
+}
+
+/// All kinds of alterations, and a change that is complete.
+const ALTERATIONS: [&str; 6] = [
+    "n raised",
+    "n lowered",
+    "region added",
+    "region removed",
+    "home moved",
+    "LayoutComplete",
+];
+
+#[test]
+fn seeds_with_alterations_hold() {
+    let others = ["LayoutOvertaken", "join", "leave", "set chosen"];
+    let sometimes = [&ALTERATIONS[..], &others[..]].concat();
+    first_seeds_hold(60, &Profile::ALTERATIONS, &sometimes);
+}
+
+#[test]
+fn conditional_writes_have_one_winner_while_the_home_moves() {
+    let sometimes = [&ALTERATIONS[..], &["lock won"][..]].concat();
+    first_seeds_hold(30, &Profile::HOME_MOVES, &sometimes);
 }
 
 #[test]
@@ -223,6 +251,7 @@ fn seeds_with_linearizable_buckets_hold() {
         "linearizable: unknown",
         "linearizable: retry",
     ];
+    let sometimes = [&ALTERATIONS[..], &sometimes[..]].concat();
     first_seeds_hold(60, &Profile::LINEARIZABLE, &sometimes);
 }
 
@@ -333,7 +362,14 @@ test_mutants! {
         TearEntries
         TrimsEarly
         RowNotCopied
-        UnfencedVote;
+        UnfencedVote
+        CountInitialReplicas
+        DescribeInitialSet
+        ReuseAlteredSet
+        AllowImpossibleQuorum
+        SkipOtherHome
+        KeepErasedRecords
+        ReportErasedEarly;
     rare:
         ForgetCommits
         ConfirmExpiry

@@ -1,6 +1,7 @@
 //! Draws from a seed which operations its clients do, and how often.
 
 use quorate_crdt::Grouping;
+use quorate_protocol::Quorum;
 use quorate_ring::Layout;
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
@@ -42,6 +43,8 @@ pub(crate) struct Mix {
     pub(crate) lopsided: bool,
     /// Whether all operations use `local_quorum`. The fields about other quorums do not apply then.
     pub(crate) is_local: bool,
+    /// Whether the number of replicas changes. See [`Mix::quorum`].
+    pub(crate) has_named_quorums: bool,
     /// Chance that an operation needs answers from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
     /// Chance that an operation specifies whether fallbacks may take part, and chance that it then
@@ -110,13 +113,30 @@ impl Mix {
             keeps,
             expires,
             is_local: false,
+            has_named_quorums: profile.alterations,
             has_groups: seed % 3 == 1,
             batches: 0.2,
         };
+        if profile.is_about_alterations() {
+            // After drops and expiry times, a run would have to rest for minutes.
+            (mix.drops, mix.ttls, mix.expires, mix.has_groups) = (0.0, 0.0, 0.0, false);
+            // Ten operations a second leave time for several changes of the layout.
+            mix.think_us = mix.clients as u64 * 100_000;
+        }
         if mix.has_groups {
             mix.rename_keys(layout);
         }
         mix
+    }
+
+    /// The quorum that a client sends for a number of replicas in the history. If the number of
+    /// replicas changes, the history counts as if there were three.
+    pub(crate) fn quorum(&self, count: usize) -> Quorum {
+        match count {
+            2 if self.has_named_quorums => Quorum::Majority,
+            3 if self.has_named_quorums => Quorum::All,
+            _ => Quorum::Count(count as u8),
+        }
     }
 
     /// Lets clients write and list groups so often that a listing meets several batches.

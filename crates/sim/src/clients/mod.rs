@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::{
     self as protocol, Action, Answer, BucketAction, BucketRequest, FoundValue, Get, Header,
-    KeyAnswer, KeyContent, KeyWrite, Lifetime, List, NewValue, Options, PropertyChanges, Quorum,
-    Refusal, Request, Value, Write,
+    KeyAnswer, KeyContent, KeyWrite, Lifetime, List, NewValue, Options, PropertyChanges, Refusal,
+    Request, Value, Write,
 };
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -158,7 +158,7 @@ impl Client {
         } else {
             (majority, majority)
         };
-        let count = |count: usize| Some(Quorum::Count(count as u8)).filter(|_| !mix.is_local);
+        let count = |count: usize| Some(mix.quorum(count)).filter(|_| !mix.is_local);
         let primaries = if !mix.is_local && rng.random_bool(mix.primaries) {
             (rng.random_range(0..=n), rng.random_range(0..=n))
         } else {

@@ -25,9 +25,10 @@ impl World {
 
     /// An operator asks a random node to change the layout. The change adds a node, removes one,
     /// replaces one, changes a weight, or changes many nodes at once. Sometimes two operators do
-    /// this at the same time, or while another change is under way.
+    /// this at the same time, or while another change is under way. With
+    /// [alterations](super::alterations), a change may also alter a replica set, or only do that.
     pub(super) fn change(&mut self) {
-        if self.profile.restarts && !self.is_operator_free() {
+        if (self.profile.restarts || self.profile.home_moves) && !self.is_operator_free() {
             return self.plan(CONNECTION_CHECK_US, Happening::Change);
         }
         self.applied_at = self.now;
@@ -35,8 +36,11 @@ impl World {
             self.force_layout();
             return self.plan(FORCE_EVERY_US, Happening::Change);
         }
-        let may_lose_nodes =
-            self.may_declare_dead && !self.faults.has_zombies && !self.profile.linearizable;
+        // With several regions, a replica set could lose all its regions.
+        let may_lose_nodes = self.may_declare_dead
+            && !self.faults.has_zombies
+            && !self.profile.linearizable
+            && self.profile.regions == 1;
         if may_lose_nodes && self.rng.random_bool(0.1) && self.lose_nodes() {
             return;
         }
@@ -61,7 +65,10 @@ impl World {
             let inside: Vec<usize> = members.keys().copied().collect();
             let leaver = inside.choose(&mut self.rng).copied();
             let joiner = outside.choose(&mut self.rng).copied();
+            let only_alters =
+                self.profile.home_moves || (self.profile.alterations && self.rng.random_bool(0.5));
             let what = match (self.rng.random_range(0..6), joiner, leaver) {
+                _ if only_alters => "same nodes",
                 (4 | 5, ..) => {
                     let all: Vec<usize> = (0..self.slots.len())
                         .filter(|i| !self.gone.contains(i))
@@ -93,10 +100,18 @@ impl World {
                 }
                 _ => continue,
             };
-            // The oracle expects the same number of replicas in all layouts.
+            // Only an alteration may change the number of replicas, because of numeric quorums.
             if self.machines_of(members.keys()) < usize::from(self.profile.copies) {
                 continue;
             }
+            let (regions, machines) = (self.profile.regions, self.machines);
+            let nodes = members
+                .iter()
+                .map(|(i, weight)| Self::spec(*i, *weight, regions, machines));
+            let nodes = Vec::from_iter(nodes);
+            let Some(alterations) = self.draw_alterations(current, &nodes) else {
+                continue;
+            };
             // If a member is removed, it may also be declared dead. It may still be running, and
             // may hear of this only later. No node is declared dead in seeds in which disks lose
             // data too, because two copies could then be lost.
@@ -110,20 +125,17 @@ impl World {
                 dead.insert(NodeId(*left_out as u64));
                 self.declare_dead(*left_out);
             }
-            if self.rng.random_bool(0.25) {
+            if self.rng.random_bool(0.25) && !self.profile.home_moves {
                 let throttle = [Some(0), Some(2_000), None].choose(&mut self.rng).copied();
                 self.set_throttle(asked, throttle.flatten());
             }
-            let (regions, machines) = (self.profile.regions, self.machines);
-            let nodes = members
-                .iter()
-                .map(|(i, weight)| Self::spec(*i, *weight, regions, machines));
             let apply = ApplyLayout {
                 version: current.version() + 1,
-                nodes: nodes.collect(),
+                nodes,
                 dead,
                 accept_loss: false,
                 level: None,
+                alterations,
             };
             *self.accidents.entry(what).or_default() += 1;
             self.send_own_request(0, asked, Request::Apply(Box::new(apply)));
@@ -177,10 +189,14 @@ impl World {
         }
     }
 
+    /// The replica set of [`BUCKET`].
+    pub(super) fn default_set(&self) -> ReplicaSet {
+        ReplicaSet::new(self.profile.copies, None).expect("a valid replica set")
+    }
+
     /// The primaries of a partition according to one layout.
     pub(super) fn replicas_in(&self, layout: &Layout, partition: Partition) -> Vec<usize> {
-        let set = ReplicaSet::new(self.profile.copies, None).expect("a valid replica set");
-        let preference = layout.preference(partition, &set);
+        let preference = layout.preference(partition, &self.default_set());
         preference
             .primaries
             .iter()
@@ -225,7 +241,7 @@ impl World {
     }
 
     /// The default replica set, and those of all generations of buckets that any node knows.
-    fn replica_sets(&self) -> Vec<ReplicaSet> {
+    pub(super) fn replica_sets(&self) -> Vec<ReplicaSet> {
         let mut all = vec![Properties::default()];
         let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
         for entry in nodes.flat_map(|node| node.inspect().buckets()) {

@@ -149,8 +149,10 @@ impl World {
             // While the layout changes, the replicas of both layouts are listed, in an order that
             // the simulator does not know.
             let layout_changes = self.profile.changes;
+            // An alteration may replace all replicas while the answer is on its way.
+            let some_stay = layout_changes && !self.profile.is_about_alterations();
             if !asked
-                || (layout_changes && replicas.iter().all(|r| !named.contains(&r)))
+                || (some_stay && replicas.iter().all(|r| !named.contains(&r)))
                 || !layout_changes
                     && (named != replicas.iter().collect::<Vec<_>>()
                         || !others.iter().all(is_fallback))
@@ -357,7 +359,8 @@ impl World {
     /// Checks that so many nodes have an acknowledged write on disk as its client asked for. Hints
     /// on fallbacks also count as copies.
     fn check_holders(&mut self, op: &Operation, holders: &[usize]) {
-        let (key, id, w, pw) = (&op.key, op.id, op.quorum.0, op.strict.0);
+        let (key, id) = (&op.key, op.id);
+        let (w, pw) = (self.copies_for(op.quorum.0), self.copies_for(op.strict.0));
         let replicas = self.replicas_of(key);
         let first = self.layouts().into_iter().next();
         let members = first.iter().flat_map(|first| first.nodes());

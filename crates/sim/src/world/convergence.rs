@@ -8,13 +8,71 @@ use quorate_ring::{Partition, ReplicaSet};
 use super::*;
 
 impl World {
+    /// The second phase: everything works again, except that links between regions may be slow. The
+    /// replicas must converge.
+    pub(crate) fn run_healing(&mut self) {
+        self.healing = true;
+        let has_full_disks = self.faults.accidents.contains(&Accident::FullDisk);
+        let has_late_merges = self.faults.late_merges > 0.0;
+        self.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
+        self.faults = Faults {
+            os_durability: self.faults.os_durability,
+            slow_link_delay_us: self.faults.slow_link_delay_us,
+            parked_us_max: self.faults.parked_us_max,
+            ..Faults::none()
+        };
+        self.network.heal();
+        for node in 0..self.slots.len() {
+            if self.slots[node].paused {
+                self.resume(node);
+            }
+            // If a node's disk has failed, restart the node on a working disk with the surviving
+            // data, as an operator would.
+            if self.slots[node].disk_failed && self.slots[node].node.is_some() {
+                self.crash(node, !self.faults.os_durability);
+            }
+            if self.slots[node].node.is_none() {
+                self.start(node);
+            }
+            self.slots[node].jump_ms = 0;
+            self.slots[node].reads_fail = 0.0;
+            self.slots[node].disk.heal(Family::Hints);
+            self.fill_disk(node, false);
+        }
+        if self.profile.retirements {
+            self.bring_region_back();
+        }
+        if self.profile.changes {
+            self.finish_change(has_full_disks);
+        }
+        if self.profile.updates {
+            self.finish_update();
+        }
+        if has_late_merges {
+            // The last merges arrive, and garbage collection is slow in these seeds.
+            self.run_for(6 * LATE_MERGE_US_MAX);
+        }
+        self.run_for(SETTLE_US);
+        if self.needs(Need::TimeToExpire) {
+            self.run_for(TTL_MS_MAX * 1_000 + 2 * self.ttl_skew_us + SWEEP_US);
+        }
+        if self.drops() > 0 || self.needs(Need::TimeToCompareTables) {
+            // A message about a drop may have been lost on a working link. Then a node hears of the
+            // drop when it compares bucket tables. Each node compares with one other node at a
+            // time.
+            self.run_for(COMPARE_ALL_TABLES_US);
+        }
+    }
+
     /// Waits until the replicas have converged, compares them, and reads each key from all
     /// replicas. Returns the values that each key has.
     pub(crate) fn check_convergence(&mut self) -> Vec<(String, Vec<u64>)> {
-        let mut shown = Vec::new();
         if self.profile.linearizable {
             self.check_linearizable_at_rest();
-            return shown;
+            return Vec::new();
+        }
+        if self.profile.is_about_alterations() {
+            return self.check_alterations_at_rest();
         }
         // List the keys before any read has repaired replicas, so that the listing itself must
         // resolve their differences.
@@ -45,14 +103,7 @@ impl World {
         // The first reads repair the replicas.
         self.read_all();
         self.run_for(SETTLE_US);
-        for (key, values) in self.read_all() {
-            match values {
-                Some(values) => shown.push((key.clone(), values)),
-                None => self.violations.push(format!(
-                    "key {key}: the healed cluster does not answer a read of all replicas"
-                )),
-            }
-        }
+        let shown = self.values_at_rest();
         self.compare_registers();
         // The replicas of other keys may differ for a moment, because they remove expired
         // idempotency records at different times.
@@ -105,6 +156,41 @@ impl World {
         shown
     }
 
+    /// Reads each key from all replicas, which must succeed. Returns the values of each key.
+    fn values_at_rest(&mut self) -> Vec<(String, Vec<u64>)> {
+        let mut shown = Vec::new();
+        for (key, values) in self.read_all() {
+            match values {
+                Some(values) => shown.push((key.clone(), values)),
+                None => self.violations.push(format!(
+                    "key {key}: the healed cluster does not answer a read of all replicas"
+                )),
+            }
+        }
+        shown
+    }
+
+    /// The shorter end of a run that is only about alterations. Returns the values of each key.
+    fn check_alterations_at_rest(&mut self) -> Vec<(String, Vec<u64>)> {
+        // A layout may have been chosen just after the faults had ended.
+        self.finish_change(false);
+        if self.may_corrupt() {
+            // Scrubs find the corruption that makes no replica differ.
+            self.run_for(STABLE_US);
+        }
+        self.converge();
+        self.violations.extend(self.all_differences());
+        self.check_hints_are_gone();
+        self.check_no_maintenance_is_left();
+        self.check_corruption_was_injected();
+        self.check_erasure();
+        let shown = self.values_at_rest();
+        self.with_each_workload(|workload, world| workload.check(world));
+        self.check_all_answered(None);
+        self.check_work();
+        shown
+    }
+
     /// The shorter end of a run that has only linearizable buckets.
     fn check_linearizable_at_rest(&mut self) {
         let log_entries = |world: &World| -> Vec<usize> {
@@ -126,6 +212,9 @@ impl World {
         self.check_overwrites_at_rest();
         self.check_no_maintenance_is_left();
         self.check_corruption_was_injected();
+        if self.profile.alterations {
+            self.check_erasure();
+        }
         self.with_each_workload(|workload, world| workload.check(world));
         self.check_all_become_idle();
         self.check_all_answered(None);
@@ -231,7 +320,7 @@ impl World {
     }
 
     /// Whether rows of disks may be corrupted or lost in this run.
-    fn may_corrupt(&self) -> bool {
+    pub(super) fn may_corrupt(&self) -> bool {
         let is_corrupting = |a: &Accident| matches!(a, Accident::Corruption | Accident::RecordLoss);
         self.possible_accidents.iter().any(is_corrupting)
     }
@@ -449,8 +538,7 @@ impl World {
 
     /// The primaries of a partition in all layouts that any node uses, those of the latest first.
     pub(super) fn replicas_of_partition(&self, partition: Partition) -> Vec<usize> {
-        let set = ReplicaSet::new(self.profile.copies, None).expect("a valid replica set");
-        self.replicas_of_set(partition, &set)
+        self.replicas_of_set(partition, &self.default_set())
     }
 
     /// The same for a bucket with this replica set.

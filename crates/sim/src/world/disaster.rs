@@ -122,6 +122,7 @@ impl World {
             dead,
             accept_loss: true,
             level: None,
+            alterations: Vec::new(),
         };
         *self.accidents.entry("forced").or_default() += 1;
         self.send_own_request(0, asked, Request::Apply(Box::new(apply)));

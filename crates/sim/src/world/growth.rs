@@ -96,6 +96,7 @@ impl World {
             dead: BTreeSet::new(),
             accept_loss: false,
             level: None,
+            alterations: Vec::new(),
         };
         self.send_own_request(0, 0, Request::Apply(Box::new(apply)));
         let changed = self.stage("all nodes use the new layout", |world| {

@@ -1,6 +1,7 @@
 //! A cluster of production nodes, its network, its disks and its clients, all driven from one seed.
 
 mod accidents;
+mod alterations;
 mod capacity;
 mod changes;
 mod checks;
@@ -251,7 +252,7 @@ pub(crate) struct World {
     gone: BTreeSet<usize>,
     /// The time at which these nodes were lost, and the keys that were lost with them.
     disaster: Option<disaster::Disaster>,
-    /// The number of replicas of each key.
+    /// The number of replicas of each key. With alterations, it is the fewest that a layout has.
     n: usize,
     /// The number of machines in each region. Several nodes may share a machine.
     machines: usize,
@@ -321,7 +322,7 @@ const OWN_CALLERS: u64 = 1 << 48;
 
 impl World {
     pub(crate) fn new(seed: u64, profile: &Profile) -> Self {
-        let profile = &workloads::linearizable::draw_cluster(seed, profile);
+        let profile = &alterations::draw_cluster(seed, profile);
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
         let nodes = rng.random_range(profile.nodes.0..=profile.nodes.1);
         let copies = usize::from(profile.copies);
@@ -342,7 +343,8 @@ impl World {
         let is_calm = is_calm && profile.focus.is_none();
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
         // A slow disk is a fault: its replica refuses reads, and fallbacks take its place.
-        let has_fixed_faults = profile.focus.is_some() || profile.overload || profile.hiccups;
+        let has_fixed_faults =
+            profile.focus.is_some() || profile.overload || profile.hiccups || profile.home_moves;
         let cold_reads = cold_reads.filter(|_| !has_fixed_faults);
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         if profile.overload {
@@ -353,7 +355,7 @@ impl World {
         let late_us = faults.late_ms() * 1_000;
         let mut mix = match profile.focus {
             Some(focus) => focus.mix(),
-            None if profile.linearizable => Mix::default(),
+            None if profile.linearizable || profile.home_moves => Mix::default(),
             None => Mix::draw(profile, seed, &layout, &mut rng),
         };
         if profile.hiccups {
@@ -476,6 +478,9 @@ impl World {
             world.bootstrap_bytes_per_second = 1 << 30;
             world.ttl_skew_us = SKEW_US;
         }
+        if profile.alterations {
+            world.prepare_alterations(seed);
+        }
         if profile.retirements {
             world.bootstrap_bytes_per_second = 1 << 30;
         }
@@ -529,7 +534,7 @@ impl World {
         if self.profile.overload {
             return self.run_for(workloads::flood::SECONDS as u64 * 1_000_000);
         }
-        if self.profile.linearizable {
+        if self.profile.linearizable || self.profile.home_moves {
             let has_ended = |world: &mut World| !world.needs(Need::TimeToWork);
             return self.run_until(workloads::linearizable::RUN_US_MAX, STATUS_US, has_ended);
         }
@@ -540,62 +545,6 @@ impl World {
             (0..3).for_each(|_| self.run_wrong_region());
         }
         while self.history.len() < self.mix.operations as usize && self.step() {}
-    }
-
-    /// The second phase: everything works again, except that links between regions may be slow. The
-    /// replicas must converge.
-    pub(crate) fn run_healing(&mut self) {
-        self.healing = true;
-        let has_full_disks = self.faults.accidents.contains(&Accident::FullDisk);
-        let has_late_merges = self.faults.late_merges > 0.0;
-        self.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
-        self.faults = Faults {
-            os_durability: self.faults.os_durability,
-            slow_link_delay_us: self.faults.slow_link_delay_us,
-            parked_us_max: self.faults.parked_us_max,
-            ..Faults::none()
-        };
-        self.network.heal();
-        for node in 0..self.slots.len() {
-            if self.slots[node].paused {
-                self.resume(node);
-            }
-            // If a node's disk has failed, restart the node on a working disk with the surviving
-            // data, as an operator would.
-            if self.slots[node].disk_failed && self.slots[node].node.is_some() {
-                self.crash(node, !self.faults.os_durability);
-            }
-            if self.slots[node].node.is_none() {
-                self.start(node);
-            }
-            self.slots[node].jump_ms = 0;
-            self.slots[node].reads_fail = 0.0;
-            self.slots[node].disk.heal(Family::Hints);
-            self.fill_disk(node, false);
-        }
-        if self.profile.retirements {
-            self.bring_region_back();
-        }
-        if self.profile.changes {
-            self.finish_change(has_full_disks);
-        }
-        if self.profile.updates {
-            self.finish_update();
-        }
-        if has_late_merges {
-            // The last merges arrive, and garbage collection is slow in these seeds.
-            self.run_for(6 * LATE_MERGE_US_MAX);
-        }
-        self.run_for(SETTLE_US);
-        if self.needs(Need::TimeToExpire) {
-            self.run_for(TTL_MS_MAX * 1_000 + 2 * self.ttl_skew_us + SWEEP_US);
-        }
-        if self.drops() > 0 || self.needs(Need::TimeToCompareTables) {
-            // A message about a drop may have been lost on a working link. Then a node hears of the
-            // drop when it compares bucket tables. Each node compares with one other node at a
-            // time.
-            self.run_for(COMPARE_ALL_TABLES_US);
-        }
     }
 
     /// The number of bucket drops that clients have begun.
@@ -609,6 +558,8 @@ impl World {
     pub(crate) fn n(&self) -> usize {
         if self.mix.is_local {
             self.profile.copies.into()
+        } else if self.mix.has_named_quorums {
+            alterations::NOMINAL_N
         } else {
             self.n
         }

@@ -3,7 +3,10 @@
 
 use quorate_causal::Sibling;
 use quorate_crdt::{header_of, sole_value};
-use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge};
+use quorate_protocol::{
+    Action, BucketAction, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge, PropertyChanges,
+};
+use quorate_ring::ReplicaSet;
 use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _};
 
 use super::checks::value_ids;
@@ -96,6 +99,12 @@ fn keep_dropped_leaves(batch: &mut Batch) {
     }
 }
 
+fn keep_erased_records(batch: &mut Batch) {
+    if range_in(batch, Family::Records).is_some() {
+        *batch = Batch::new();
+    }
+}
+
 /// The rows that a batch puts into this family, with their values.
 fn puts_in(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
     let puts = batch.ops().filter_map(|op| match &op.kind {
@@ -152,6 +161,7 @@ impl World {
             Some(Mutant::DeleteWholePartition) => slot.disk.mutate_commits(delete_whole_partition),
             Some(Mutant::LoseOtherLeaves) => slot.disk.mutate_commits(lose_other_leaves),
             Some(Mutant::KeepDroppedLeaves) => slot.disk.mutate_commits(keep_dropped_leaves),
+            Some(Mutant::KeepErasedRecords) => slot.disk.mutate_commits(keep_erased_records),
             Some(Mutant::MarkAllSelfContained) => slot.disk.mutate_commits(mark_all_self_contained),
             Some(Mutant::KeepStaleHeader) => slot.disk.mutate_commits(keep_stale_header),
             Some(Mutant::TrustOldSums) => {
@@ -206,9 +216,36 @@ impl World {
                 list.options.r = Some(Quorum::Count(1));
                 list.options.pr = None;
             }
+            (Some(Mutant::CountInitialReplicas), Request::Write(write))
+                if write.options.w == Some(Quorum::Majority) =>
+            {
+                let initial = self.profile.copies * self.profile.regions as u8;
+                write.options.w = Some(Quorum::Count(initial / 2 + 1));
+            }
+            (Some(mutant), Request::Bucket(request)) => {
+                if let BucketAction::Create(changes) = &mut request.action {
+                    self.mutate_creation(mutant, changes);
+                }
+            }
             _ => {}
         }
         request
+    }
+
+    /// Applies the defects that concern the replica set of a new bucket.
+    fn mutate_creation(&self, mutant: Mutant, changes: &mut PropertyChanges) {
+        if mutant == Mutant::AllowImpossibleQuorum {
+            changes.w = None;
+        }
+        if mutant == Mutant::ReuseAlteredSet
+            && changes.replica_set.is_none()
+            && let Some(n) = changes.n
+            && let Ok(set) = ReplicaSet::new(n, changes.regions.clone())
+            && self.layouts()[0].altered_sets().contains_key(&set.id())
+        {
+            (changes.n, changes.regions) = (None, None);
+            changes.replica_set = Some(set.display_name(self.profile.copies));
+        }
     }
 
     /// Applies the defects that concern answers to clients.
@@ -229,8 +266,13 @@ impl World {
         }
     }
 
-    /// Applies the defects that concern a merge, at the moment when a node sends it.
+    /// Applies the defects that concern a merge or a status, at the moment when a node sends it.
     pub(super) fn mutate_sent(&self, from: usize, message: &mut Message) {
+        if self.profile.mutant == Some(Mutant::ReportErasedEarly)
+            && let Message::Reply(_, ReplicaReply::Status(status)) = message
+        {
+            status.sets.iter_mut().for_each(|set| set.erasure = None);
+        }
         let (Some(mutant), Message::Replica(_, _, ReplicaRequest::Merge(merge))) =
             (self.profile.mutant, message)
         else {
@@ -324,6 +366,14 @@ impl World {
                 let replicas = self.replicas_in(known.newest(), merge.vnode.partition);
                 let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
                 (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
+            }
+            (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
+                let known = self.slots[to].node.as_ref()?.layouts();
+                let home = |layout: &Layout| layout.replication(&self.default_set()).home;
+                // A relay would also keep the write from replicas that the owner waits for.
+                let is_awaited = !merge.route.quiet && merge.route.pass_on.is_empty();
+                let is_moving = home(&known.current) != home(known.newest());
+                (is_awaited && is_moving && self.is_far(from, to)).then_some(MERGED)
             }
             (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(asked)) => {
                 let LayoutRequest::Accept(ballot, _) = **asked else {

@@ -26,8 +26,9 @@ fn record_at(storage: &dyn Storage, row: &[u8]) -> Option<Record> {
 impl World {
     /// Checks the synced state of all disks while faults happen.
     pub(super) fn check_overwrites(&mut self) {
-        // In the short seeds of linearizable buckets, this would take most of the time.
-        if self.healing || self.profile.linearizable || !self.violations.is_empty() {
+        // In short seeds, this would take most of the time.
+        let is_short = self.profile.linearizable || self.profile.is_about_alterations();
+        if self.healing || is_short || !self.violations.is_empty() {
             return;
         }
         self.check_headers();

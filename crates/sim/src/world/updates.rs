@@ -143,6 +143,7 @@ impl World {
             dead: BTreeSet::new(),
             accept_loss: false,
             level: Some(2),
+            alterations: Vec::new(),
         };
         *self.accidents.entry("upgrade").or_default() += 1;
         self.send_own_request(delay, asked, Request::Apply(Box::new(apply)));

@@ -76,6 +76,7 @@ impl World {
         }
         self.check_timestamps(from, &message);
         self.check_residency(to, &message);
+        self.check_erasure_report(from, &message);
         let Some(epoch) = self.running_epoch(to) else {
             return;
         };

@@ -6,6 +6,7 @@
 
 mod collections;
 mod combinations;
+mod contenders;
 pub(super) mod crdt;
 mod creations;
 pub(super) mod expiring;
@@ -13,6 +14,7 @@ pub(super) mod flood;
 pub(super) mod linearizable;
 mod redis;
 mod registers;
+mod replica_sets;
 pub(super) mod retirements;
 mod sequences;
 mod transfers;
@@ -119,6 +121,13 @@ pub(super) fn draw(
     }
     if profile.linearizable {
         return vec![boxed(linearizable::Linearizable::new(seed))];
+    }
+    if profile.home_moves {
+        return vec![boxed(contenders::Contenders::new(seed))];
+    }
+    if profile.is_about_alterations() {
+        let sets = replica_sets::ReplicaSets::new(seed);
+        return vec![boxed(Registers::new(mix)), boxed(sets)];
     }
     if profile.retirements {
         return vec![boxed(retirements::Retirements::new(seed))];

@@ -69,6 +69,9 @@ impl Workload for Registers {
         // In a healthy region, no fallback takes part.
         let fallbacks = if self.mix.is_local {
             0
+        } else if self.mix.has_named_quorums {
+            // A set may have so few replicas that fallbacks can replace all of them.
+            world.n()
         } else {
             world.slots.len() - world.n
         };

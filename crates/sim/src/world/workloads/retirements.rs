@@ -86,6 +86,7 @@ impl World {
                 dead: BTreeSet::new(),
                 accept_loss: false,
                 level: None,
+                alterations: Vec::new(),
             }))
         })
     }

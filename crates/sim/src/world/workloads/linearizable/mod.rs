@@ -65,7 +65,7 @@ pub(in crate::world) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
         3 | 4 => (1, 5, (5, 5)),
         _ => (3, 1, (3, 4)),
     };
-    // A random change could remove a region of the buckets.
+    // Without alterations, a random change could remove a region of the buckets.
     let changes = profile.changes && regions == 1 && (profile.restarts || rng.random_bool(0.4));
     Profile {
         regions,

@@ -84,6 +84,7 @@ impl Change {
             dead: self.zombie.iter().map(|i| NodeId(*i as u64)).collect(),
             accept_loss: false,
             level: None,
+            alterations: Vec::new(),
         };
         let asked = self.zombie.map_or(FIRST[0], |_| self.members[0]);
         world.send_own_request(0, asked, Request::Apply(Box::new(apply)));
