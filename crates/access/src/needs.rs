@@ -48,9 +48,10 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
             &[Role::Read, Role::Write, Role::Buckets]
         }
         Request::Bucket(_) => &[Role::Buckets],
+        // Operators need the list to show and alter replica sets.
         Request::Buckets => {
             return vec![Need {
-                roles: &[Role::Buckets],
+                roles: &[Role::Buckets, Role::Operator],
                 scope: Scope::AllBuckets,
             }];
         }

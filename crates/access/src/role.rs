@@ -18,6 +18,7 @@ pub enum Role {
     /// Read the metrics, the status of the nodes, and the list of credentials.
     Metrics,
     /// Everything that `metrics` allows, and change the cluster: its layout, repairs, credentials.
+    /// Also list the buckets, unless the credential is limited to some buckets.
     Operator,
 }
 

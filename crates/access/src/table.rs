@@ -631,6 +631,22 @@ mod tests {
     }
 
     #[test]
+    fn an_unlimited_operator_can_list_the_buckets() {
+        let can_list = |grant: Grant| {
+            let mut table = AccessTable::default();
+            table.add_certificate("ops", grant, 1, None).unwrap();
+            let ops = table.holder_of_certificate("ops", 1).unwrap();
+            ops.check(&Request::Buckets).is_ok()
+        };
+        assert!(can_list(grant(Role::Operator)));
+        assert!(!can_list(grant(Role::Metrics)));
+        assert!(!can_list(Grant {
+            buckets: vec!["cart*".parse().unwrap()],
+            ..grant(Role::Operator)
+        }));
+    }
+
+    #[test]
     fn changes_of_buckets_name_the_limits_of_the_credential() {
         let limits = |buckets: &[&str], action| {
             let mut table = AccessTable::default();

@@ -321,7 +321,7 @@ impl NewRun<'_> {
             let properties = properties.map(|(name, text)| (name.to_owned(), text));
             self.manifest.buckets.push(BackedUpBucket {
                 name: bucket.name.clone(),
-                properties: bucket.created.then(|| properties.collect()),
+                properties: bucket.has_own_properties().then(|| properties.collect()),
                 generation: bucket.generation,
                 keys: 0,
                 is_stale: false,

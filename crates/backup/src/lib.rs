@@ -56,8 +56,11 @@
 //! also use `pages`, which reads values, and `write`, which stores them.
 //!
 //! The tests in `model` compare all of this with simple rules, while clocks jump and storage fails.
-//! Those in `versions` read what later versions write.
+//! The tests in `versions` read what later versions write. The tests in `alterations` restore
+//! buckets whose replica sets have changed.
 
+#[cfg(test)]
+mod alterations;
 mod clock;
 mod crdt_restore;
 mod create;

@@ -74,7 +74,7 @@ pub struct Manifest {
 pub struct BackedUpBucket {
     /// Its name.
     pub name: String,
-    /// Its properties, if a client created it.
+    /// Its properties, if a client created it. Otherwise only its regions, if they were limited.
     pub properties: Option<Vec<(String, String)>>,
     /// Its generation. Each drop of the bucket begins the next one.
     pub(crate) generation: u32,

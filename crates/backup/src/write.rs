@@ -299,9 +299,10 @@ async fn describe(client: &Client, name: &str) -> Result<BucketDescription, Erro
 }
 
 /// The action that creates a bucket of a backup or an export. The bucket keeps its list of regions,
-/// even if the cluster lacks some of them.
+/// even if the cluster lacks some of them. It joins its replica set, even if that has another `n`
+/// or fewer regions by now.
 fn creation(changes: PropertyChanges) -> BucketAction {
-    if changes.regions.is_some() {
+    if changes.regions.is_some() || changes.replica_set.is_some() {
         BucketAction::Restore(changes)
     } else {
         BucketAction::Create(changes)
@@ -312,15 +313,38 @@ fn creation(changes: PropertyChanges) -> BucketAction {
 /// The text is a part of a sentence, and has the command that creates the bucket.
 #[must_use]
 pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> String {
+    format!(
+        "Add a node in one of its regions, or allow other regions with `quorate bucket create \
+         {name} --regions REGIONS{}`",
+        flags_of(properties)
+    )
+}
+
+/// The flags of `quorate bucket create` that the keys of a bucket need, each after a space.
+fn flags_of(properties: &[(String, String)]) -> String {
     let names = ["kind", "consistency", "group_by", "ttl"];
     let kept = properties.iter();
     let kept = kept.filter(|(name, _)| names.contains(&&**name));
     let flags = kept.map(|(name, text)| format!(" --{} '{text}'", name.replace('_', "-")));
-    format!(
-        "Add a node in one of its regions, or allow other regions with `quorate bucket create \
-         {name} --regions REGIONS{}`",
-        String::from_iter(flags)
-    )
+    String::from_iter(flags)
+}
+
+/// Adds the remedy to the error, if the replica set of a bucket refuses it. The set may have gained
+/// a region since the backup.
+fn with_set_remedy(error: Error, name: &str, properties: &[(String, String)]) -> Error {
+    let given = |wanted: &str| properties.iter().find(|(name, _)| name == wanted);
+    let (Some((_, set)), Some(Refusal::Conflict(why))) =
+        (given("replica_set"), internal::refusal(&error))
+    else {
+        return error;
+    };
+    let regions = given("regions").map_or("all regions", |(_, regions)| regions.as_str());
+    internal::invalid_request(format!(
+        "bucket '{name}' was in the replica set '{set}' in {regions}, and cannot be created so \
+         ({why}). To choose its set and regions, first run `quorate bucket create {name} \
+         --replica-set SET{}`",
+        flags_of(properties)
+    ))
 }
 
 /// Creates a bucket with these properties, unless it exists. Properties that equal the cluster's
@@ -330,7 +354,7 @@ pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> St
 ///
 /// # Errors
 /// Those of the client. The refusal is [`Refusal::NoReplicas`] if the cluster has none of the
-/// regions.
+/// regions. The request is invalid if the bucket's replica set has gained a region.
 pub async fn create_bucket(
     client: &Client,
     name: &str,
@@ -341,7 +365,8 @@ pub async fn create_bucket(
     if !existing.created {
         let defaults = existing.properties();
         let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
-        let differing = wanted().filter(|given| !is_default(given));
+        // Without its regions, the bucket would get those of its replica set, which may be more.
+        let differing = wanted().filter(|given| given.0 == "regions" || !is_default(given));
         let changes = changes_of(differing).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
             Ok(_) => return Ok(Some(format!("created bucket '{name}'"))),
@@ -349,6 +374,7 @@ pub async fn create_bucket(
                 // Another client may have created it in the meantime.
                 existing = describe(client, name).await?;
                 if !existing.created {
+                    let error = with_set_remedy(error, name, properties);
                     return create_reduced(client, &existing, properties, error)
                         .await
                         .map(Some);
@@ -364,10 +390,12 @@ pub async fn create_bucket(
     let regions = wanted().find(|(name, _)| *name == "regions");
     let own = existing.regions.as_ref().map(|regions| regions.join(","));
     if let Some((_, regions)) = regions.filter(|(_, regions)| Some(*regions) != own.as_deref()) {
+        let place = match &own {
+            Some(own) => format!("is stored in {own}, and not in {regions}"),
+            None => format!("may be stored in all regions, and not only in {regions}"),
+        };
         return Ok(Some(format!(
-            "bucket '{name}' exists, and keeps its properties: it is stored in {}, and not in \
-             {regions}",
-            own.as_deref().unwrap_or("all regions")
+            "bucket '{name}' exists, and keeps its properties: it {place}"
         )));
     }
     let is_same = existing

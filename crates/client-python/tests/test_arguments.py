@@ -19,7 +19,7 @@ VALUES: dict[str, Any] = {
     **dict.fromkeys(["if_absent", "if_present", "again", "only_later", "reverse", "atomic"], True),
     **dict.fromkeys(["return_body", "local_conditions"], True),
     **dict.fromkeys(["context", "if_match", "op_id", "content_type", "group_by", "kind"], "text"),
-    **dict.fromkeys(["value", "json", "start", "end", "after"], "text"),
+    **dict.fromkeys(["value", "json", "start", "end", "after", "replica_set"], "text"),
     **dict.fromkeys(["add", "remove", "regions"], ["text"]),
     **dict.fromkeys(["meta", "update"], {"by": "ada"}),
     "sloppy": False,

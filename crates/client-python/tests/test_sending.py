@@ -294,6 +294,39 @@ def test_the_put_of_an_update_gets_the_time_that_is_left(monkeypatch: pytest.Mon
     assert [request.url.params["timeout"] for request in nodes.requests] == ["500ms", "125ms"]
 
 
+def reservations(nodes: Nodes) -> list[str | None]:
+    return [request.url.params.get("reservation") for request in nodes.requests]
+
+
+CONDITION_FAILED = refusal(412, type="urn:quorate:problem:condition-failed")
+ONE = httpx.Response(200, headers={"Quorate-Context": "context", "ETag": '"a:1"'}, json=1)
+
+
+def test_the_retry_of_an_update_takes_a_reservation() -> None:
+    nodes = Nodes(ONE, CONDITION_FAILED, ONE, STORED)
+    nodes.client.bucket("b").update_json("k", sum)
+    *first, get, put = reservations(nodes)
+    assert first == [None, None] and get and get == put
+
+
+def test_an_update_that_stores_nothing_ends_its_reservation() -> None:
+    nodes, results = Nodes(ONE, CONDITION_FAILED, ONE, CONDITION_FAILED), [2]
+    with pytest.raises(IndexError):
+        nodes.client.bucket("b").update_json("k", lambda _: results.pop())
+    _, _, get, put = reservations(nodes)
+    assert get and get == put and nodes.requests[-1].headers["If-Match"] == '"none"'
+
+
+def test_changes_of_counters_sets_and_maps_return_the_fencing_token() -> None:
+    headers = {"Quorate-Fencing-Token": "7"}
+    bucket = Nodes(httpx.Response(204, headers=headers)).client.bucket("b")
+    assert bucket.set("k").add("a").fencing_token == 7
+    assert bucket.set("k").delete() == bucket.map("k").flag("f").delete() == 7
+    counted = httpx.Response(200, headers=headers, json={"value": 0, "context": "context"})
+    number = Nodes(counted).client.bucket("b").counter("k").decr()
+    assert (number, number.fencing_token) == (0, 7)
+
+
 def without_primary(kind: str) -> Nodes:
     """Nodes that reach only the fallbacks of a key."""
     no_primary = refusal(503, needed=1, answered=0)

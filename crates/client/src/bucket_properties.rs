@@ -67,8 +67,8 @@ impl fmt::Display for Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Writes succeed on each side of a partition, and the replicas converge afterwards. This is
-    /// the default.
+    /// Writes succeed on each side of a network partition that can form a sloppy quorum. The
+    /// replicas converge afterwards. This is the default.
     Eventual,
     /// The gets and writes of each key or group are linearizable. They fail without a majority of
     /// the primaries.
@@ -122,6 +122,19 @@ impl BucketDescription {
             quorate_protocol::Consistency::Eventual => Consistency::Eventual,
             quorate_protocol::Consistency::Linearizable => Consistency::Linearizable,
         }
+    }
+
+    /// The name of its replica set. All buckets of a set have the same `n`, regions and home.
+    #[must_use]
+    pub fn replica_set(&self) -> &str {
+        &self.0.replica_set
+    }
+
+    /// The home region of its replica set, which has the write owners. `None` if the bucket has no
+    /// replicas.
+    #[must_use]
+    pub fn home(&self) -> Option<&str> {
+        self.0.home.as_deref()
     }
 
     /// The properties by name, as `quorate bucket show` prints them. Properties without a value are
@@ -200,10 +213,17 @@ properties! {
     /// creation. An empty text means no groups.
     group_by(separator: impl Into<String>) => Ok(separator.into());
 
-    /// The number of replicas in each region. It is fixed at creation.
+    /// The name of the replica set, which is like a keyspace in Cassandra. The first bucket with a
+    /// name creates that set. It is fixed at creation. With `quorate replica-set alter`, an
+    /// operator changes `n` and the regions for all buckets of a set.
+    replica_set(name: impl Into<String>) => Ok(name.into());
+
+    /// The number of replicas in each region. Only an operator can change it after the creation.
+    /// `ensure` then fails with the old number, so leave it out if the replica set exists.
     n(replicas: u8) => Ok(replicas);
 
-    /// The regions that have replicas. The default is all regions. They are fixed at creation.
+    /// The regions that have replicas. The default is those of the replica set `default`. Like
+    /// `n`, only an operator can change them after the creation.
     regions(regions: impl IntoIterator<Item = impl Into<String>>) => {
         let mut regions: Vec<String> = regions.into_iter().map(Into::into).collect();
         regions.sort_unstable();
@@ -252,7 +272,7 @@ impl BucketSetup {
     /// # Errors
     ///
     /// The errors of any write. Refused as a conflict if the bucket was created or has keys, and
-    /// has another kind, consistency, separator of groups, `n` or regions.
+    /// has another kind, consistency, separator of groups, replica set, `n` or regions.
     pub async fn ensure(self) -> Result<Bucket, Error> {
         if let Some(reason) = self.invalid {
             return Err(Error::InvalidRequest { reason });
@@ -280,6 +300,7 @@ fn has(known: &quorate_protocol::BucketDescription, wanted: &PropertyChanges) ->
         )
         && is(known.group_by.clone().unwrap_or_default(), &wanted.group_by)
         && is(known.consistency, &wanted.consistency)
+        && is(&*known.replica_set, &wanted.replica_set.as_deref())
         && is(known.n, &wanted.n)
         && (wanted.regions.is_none() || known.regions == wanted.regions)
         && is(known.r.clone(), &wanted.r.map(|q| q.to_string()))

@@ -37,7 +37,7 @@ pub(crate) struct ClientMetrics {
     pub(crate) suppressed: Counter,
     /// Failovers from a region that was down.
     pub(crate) failovers: ReadableCounter,
-    /// Failbacks to the client's home region.
+    /// Failbacks to the client's local region.
     pub(crate) failbacks: ReadableCounter,
     /// Requests that one region refused, and that were then sent to another one.
     pub(crate) cross_region_retries: ReadableCounter,

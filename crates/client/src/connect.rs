@@ -9,7 +9,7 @@ use crate::config::{ClientConfig, ConfigError};
 use crate::dial::find_node;
 use crate::error::Error;
 use crate::link::Transport;
-use crate::regions::{DefaultHome, RegionPolicy};
+use crate::regions::{DefaultLocalRegion, RegionPolicy};
 
 /// The timeout of [`Client::connect`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +74,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Like [`Client::connect`], for a command. Without a configured region, the home region is
+    /// Like [`Client::connect`], for a command. Without a configured region, the local region is
     /// that of the first listed endpoint.
     ///
     /// # Errors
@@ -82,7 +82,7 @@ impl Client {
     /// As [`Client::connect`].
     #[doc(hidden)]
     pub async fn connect_for_command(config: ClientConfig) -> Result<Client, Error> {
-        Client::open(config, CONNECT_TIMEOUT, DefaultHome::FirstEndpoint).await
+        Client::open(config, CONNECT_TIMEOUT, DefaultLocalRegion::FirstEndpoint).await
     }
 
     /// Like [`Client::connect_within`], without the search for the nearest region. So the first
@@ -93,13 +93,13 @@ impl Client {
     /// As [`Client::connect`].
     #[doc(hidden)]
     pub async fn connect_to_first(config: ClientConfig, within: Duration) -> Result<Client, Error> {
-        Client::open(config, within, DefaultHome::Nearest).await
+        Client::open(config, within, DefaultLocalRegion::Nearest).await
     }
 
     async fn open(
         config: ClientConfig,
         within: Duration,
-        default_home: DefaultHome,
+        default_region: DefaultLocalRegion,
     ) -> Result<Client, Error> {
         let deadline = deadline(Some(within));
         if config.endpoints.is_empty() {
@@ -120,7 +120,7 @@ impl Client {
         })?);
         let (node, open, described) = find_node(&transport, &config.endpoints, deadline).await?;
         let policy = RegionPolicy {
-            region: default_home.resolve(&config, &described.layout, node)?,
+            region: default_region.resolve(&config, &described.layout, node)?,
             allows_failover: config.region_failover,
         };
         let view = ClusterView::new(described.layout, None);

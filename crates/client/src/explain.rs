@@ -55,6 +55,19 @@ impl Explanation {
     pub fn coordinator(&self) -> &str {
         &self.0.coordinator
     }
+
+    /// The name of the bucket's replica set.
+    #[must_use]
+    pub fn replica_set(&self) -> &str {
+        &self.0.replica_set
+    }
+
+    /// The home region of that set, which has its write owners. `None` if the set has only one
+    /// region.
+    #[must_use]
+    pub fn home(&self) -> Option<&str> {
+        self.0.home.as_deref()
+    }
 }
 
 impl fmt::Display for Explanation {

@@ -2,7 +2,7 @@
 //! region. `regions` makes the decisions.
 //!
 //! A client keeps a connection to each region. The connection gives the round trip, and requests
-//! can use it at once after a failover. An idle client in its home region sends nothing but the
+//! can use it at once after a failover. An idle client in its local region sends nothing but the
 //! pings of its connections.
 
 use std::sync::{Arc, Weak};
@@ -75,9 +75,11 @@ impl Client {
             }
             EventKind::Failback => {
                 self.shared.metrics.failbacks.increment();
-                tracing::info!(from, to, "failback: requests return to the home region");
+                tracing::info!(from, to, "failback: requests return to the local region");
             }
-            EventKind::NewHome => tracing::warn!(from, to, "the client has a new home region"),
+            EventKind::NewLocalRegion => {
+                tracing::warn!(from, to, "the client has a new local region");
+            }
             EventKind::CrossRegionRetry(reason) => tracing::warn!(
                 from,
                 to,
@@ -177,14 +179,14 @@ impl Client {
     pub(crate) async fn find_nearest_region(&self, deadline: Instant) {
         let (view, nodes) = (self.view(), self.shared.regions().probes_for_nearest());
         let probes = nodes.into_iter().map(|node| self.probe_node(&view, node));
-        let round_trip = self.shared.regions().home_round_trip().unwrap_or_default();
+        let round_trip = self.shared.regions().local_round_trip().unwrap_or_default();
         let deadline = deadline.min(Instant::now() + 4 * round_trip + SEARCH_SLACK);
         let _ = timeout_at(deadline, JoinSet::from_iter(probes).join_all()).await;
-        let chosen = self.shared.regions().chosen_home();
+        let chosen = self.shared.regions().chosen_local_region();
         if let Some(region) = chosen.as_deref() {
             tracing::info!(
                 region,
-                "no region is configured: the nearest is the home region"
+                "no region is configured: the nearest is the local region"
             );
         }
     }

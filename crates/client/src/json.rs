@@ -27,6 +27,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(5);
 /// The maximum of that bound. It is long enough that a few dozen clients can update one key: each
 /// finds a moment in which no other client writes.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// A text that is the dot of no value.
+const NO_DOT: &str = "none";
 
 impl Bucket {
     /// Stores a value as JSON, like [`Bucket::put`].
@@ -97,8 +99,11 @@ impl Bucket {
     /// - The change of a successful update is in the stored value once.
     /// - All updates of a key go through one node while that node can be reached. They then happen
     ///   one after the other, so `N` updates that add 1 to a number end at `N`. In a cluster of
-    ///   several regions, that node may be in another one, and each update takes a round trip to
-    ///   it.
+    ///   several regions, that node is in the home region of the bucket's replica set, and each
+    ///   update takes a round trip to it.
+    /// - If another write came first, the next attempt takes a reservation at that node. Other
+    ///   updates of the key then wait for it, for at most 250 ms and two round trips between the
+    ///   regions. So a far region does not starve.
     /// - While nodes are down, partitioned or slow to answer, updates through two nodes can both
     ///   succeed. They leave siblings, which the next update merges. Two numbers cannot be merged
     ///   correctly: use a [`counter`](Bucket::counter) if every increment has to count.
@@ -293,9 +298,10 @@ impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R>
     /// attempt that found no primary.
     async fn update(&mut self, deadline: Instant, no_primary: Option<Error>) -> Result<R, Error> {
         let left = || deadline.saturating_duration_since(Instant::now());
-        let mut pause = PAUSE_FIRST;
+        let (mut pause, mut reservation) = (PAUSE_FIRST, None);
         loop {
-            let found = self.get.clone().timeout(left()).await?;
+            let get = self.get.clone().reserving(reservation);
+            let found = get.timeout(left()).await?;
             let siblings = found.as_ref().map_or(Ok(Vec::new()), parse_all)?;
             // `Unchanged` rejects a write only if there is a new value, so it does not detect a
             // delete. `Dots` does, but it requires a single value.
@@ -305,13 +311,18 @@ impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R>
                 Some(_) => Condition::Unchanged,
             };
             let changed = (self.change)(siblings);
+            let put = self.put.clone().releasing(reservation).timeout(left());
             let Some(value) = changed.value() else {
+                if reservation.is_some() {
+                    // This put always fails, and ends the reservation before its timeout.
+                    let _ = put.if_match(NO_DOT).await;
+                }
                 // The program must not take an unknown value for an absent one.
                 return no_primary
                     .filter(|_| found.is_none())
                     .map_or(Ok(changed), Err);
             };
-            let put = self.put.clone().json(value).timeout(left());
+            let put = put.json(value);
             let put = put.read_quorums_of(self.get.request()).condition(condition);
             match put.context(found.map(|found| found.context)).await {
                 Ok(_) => return Ok(changed),
@@ -326,6 +337,7 @@ impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R>
             // The pause is random, because clients that retry in step would collide again.
             tokio::time::sleep(pause.mul_f64(rand::random())).await;
             pause = (2 * pause).min(PAUSE_MAX);
+            reservation = Some(rand::random());
         }
     }
 }

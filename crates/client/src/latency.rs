@@ -25,9 +25,13 @@ pub(crate) enum RpcKind {
 
 impl RpcKind {
     /// `None` if the request concerns no key, because such a request may take any time.
+    ///
+    /// A read that takes a reservation counts as a write. It waits for the write owner, and a late
+    /// hedge would take a second reservation.
     pub(crate) fn of(request: &Request) -> Option<RpcKind> {
         request.target()?;
-        Some(if request.is_write() {
+        let reserves = request.options().is_some_and(|of| of.reservation.is_some());
+        Some(if request.is_write() || reserves {
             RpcKind::Write
         } else {
             RpcKind::Read

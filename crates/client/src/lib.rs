@@ -31,8 +31,9 @@
 //! # Linearizable buckets
 //!
 //! In a bucket with [`Consistency::Linearizable`], a key has no siblings, and a condition has one
-//! winner whatever fails. Requests fail without a majority of the primaries. Each write has a
-//! fencing token: [`PutRequest::fenced`] returns it, and all other writes have the same method.
+//! winner, also during crashes and network partitions. Requests fail without a majority of the
+//! primaries. Each write has a fencing token: [`PutRequest::fenced`] returns it, and all other
+//! writes have the same method.
 //!
 //! # Expiry
 //!
@@ -102,7 +103,7 @@
 //!
 //! # Regions
 //!
-//! Requests go to the client's home region: [`ClientConfig::region`], or the region with the
+//! Requests go to the client's local region: [`ClientConfig::region`], or the region with the
 //! shortest round trip. The client moves to the nearest other region only while its own is down:
 //!
 //! - None of its nodes accepts a connection.
@@ -135,7 +136,7 @@
 //! | `quorate_client_retries_total` | | Retries |
 //! | `quorate_client_retries_suppressed_total` | | Retries not made, at the limit |
 //! | `quorate_client_region_failovers_total` | | Failovers from a region that was down |
-//! | `quorate_client_region_failbacks_total` | | Failbacks to the client's home region |
+//! | `quorate_client_region_failbacks_total` | | Failbacks to the client's local region |
 //! | `quorate_client_cross_region_retries_total` | | Refused requests sent to another region |
 //!
 //! The outcome of a request is one of these:

@@ -28,7 +28,7 @@ const LEASE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The holder uses this part of its lease. The rest is a margin for clock drift and late timers.
 const USABLE: f64 = 0.9;
-/// The holder renews its lease when this part of it remains, which is after a quarter.
+/// The holder renews after a quarter of its lease. This fraction is then still usable.
 const RENEW_BELOW: f64 = USABLE - 0.25;
 
 /// The key expires this long after its lease. Expiry depends on the clocks of the nodes, so it only
@@ -377,11 +377,18 @@ impl Claim {
         if bucket.0.consistency.is_linearizable() {
             return Ok(());
         }
-        let reason = format!(
-            "locks need a linearizable bucket, and '{}' is not one: create one with `quorate \
-             bucket create NAME --consistency linearizable`",
-            self.bucket.name
-        );
+        let name = &self.bucket.name;
+        let reason = if bucket.0.created {
+            format!(
+                "locks need a linearizable bucket, and '{name}' is not one: create another with \
+                 `quorate bucket create NAME --consistency linearizable`"
+            )
+        } else {
+            format!(
+                "locks need a linearizable bucket, and '{name}' was never created: create it with \
+                 `quorate bucket create {name} --consistency linearizable`"
+            )
+        };
         Err(Error::InvalidRequest { reason })
     }
 }

@@ -126,6 +126,13 @@ impl<T> GetRequest<T> {
         self.0.give(option);
     }
 
+    /// Takes a reservation at the write owner, if there is a number for one.
+    pub(crate) fn reserving(mut self, reservation: Option<u32>) -> Self {
+        let options = &mut self.0.request.options;
+        (options.before_write, options.reservation) = (reservation.is_some(), reservation);
+        self
+    }
+
     /// The key and the quorums.
     pub(crate) fn request(&self) -> &Get {
         &self.0.request

@@ -54,7 +54,8 @@ impl Routes {
     /// The primaries of a partition, and its first fallbacks.
     fn preference(&self, partition: Partition) -> &Preference {
         self.preferences[usize::from(partition.0)].get_or_init(|| {
-            let set = ReplicaSet::new(DEFAULT_N, None).expect("three copies are within bounds");
+            // This set has copies in every region, because it is never altered.
+            let set = ReplicaSet::of_cluster(DEFAULT_N).expect("three copies are within bounds");
             let mut preference = self.layout.preference(partition, &set);
             let regions = self.layout.regions().count();
             preference

@@ -259,6 +259,12 @@ impl PutRequest {
         self
     }
 
+    /// Ends the reservation that a read has taken, if there is one.
+    pub(crate) fn releasing(mut self, reservation: Option<u32>) -> Self {
+        self.0.request.options.reservation = reservation;
+        self
+    }
+
     fn value(&mut self) -> &mut Value {
         match &mut self.0.key().action {
             Action::Put(new) => &mut new[0].value,

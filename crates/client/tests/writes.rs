@@ -10,7 +10,7 @@ use quorate_protocol::{
     Action, Answer, BucketDescription, BucketKind, Condition, Consistency, Header, KeyAnswer,
     KeyContent, KeyWrite, Lifetime, Options, Refusal, Request, TypedValue as Encoded, Write,
 };
-use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
+use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSetId};
 use tokio::sync::oneshot;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -55,6 +55,9 @@ impl Node {
             local_conditions: false,
             group_by: None,
             consistency: Consistency::Eventual,
+            replica_set: "default".to_owned(),
+            replica_set_id: ReplicaSetId(1),
+            home: None,
         };
         Answer::Bucket(properties.into())
     }

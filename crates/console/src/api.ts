@@ -87,8 +87,10 @@ export interface Layout {
   partitions: number;
   replicas: number;
   nodes: { id: string; name: string; region: string }[];
-  /** For each region and each partition, the ids of its replicas. */
+  /** For each region and each partition, the ids of its replicas. A replica set uses the first `n` of a list. */
   replica_lists: Record<string, string[][]>;
+  /** The replication of each replica set that was altered, by its id. Without `regions`, it is in all regions. */
+  altered_sets?: Record<string, { n: number; regions: string[] | null }>;
 }
 
 export interface NodeProgress {
@@ -117,7 +119,7 @@ export interface Progress {
 
 export interface Plan {
   version: number;
-  /** What is staged for each node, in words. */
+  /** What is staged for each node or replica set, in words. */
   changes: Record<string, string>;
   nodes: { name: string; machine: string; partitions: number; partitions_then: number; bytes_gained: number }[];
   partitions_moved: number;
@@ -132,6 +134,8 @@ export interface Bucket {
   name: string;
   consistency: "eventual" | "linearizable";
   kind: Kind;
+  replica_set: string;
+  home?: string | null;
   n: number;
   r: number | string;
   w: number | string;

@@ -84,17 +84,18 @@ function Staged() {
   }
   if (!plan || Object.keys(plan.changes).length === 0) return null;
   const withoutId = (node: { name: string }) => plan.changes[node.name]?.replace(/ as node \d+|, on machine .*/g, "");
-  const changes = joined(plan.nodes, withoutId)
+  const ofNodes = joined(plan.nodes, withoutId)
     .map(({ name, nodes }) =>
       nodes.length > 1 ? [`${name} (${nodes.length} nodes)`, withoutId(nodes[0])] : [name, plan.changes[name]],
     )
     .filter(([, change]) => change);
+  const others = Object.entries(plan.changes).filter(([name]) => !plan.nodes.some((node) => node.name === name));
   const machines = byMachine(plan.nodes);
   return (
     <section class="card" aria-labelledby="staged">
       <h2 id="staged">Staged for layout version {plan.version}</h2>
       <ul>
-        {changes.map(([name, change]) => (
+        {[...ofNodes, ...others].map(([name, change]) => (
           <li key={name}>
             <strong>{name}</strong> {change}
           </li>

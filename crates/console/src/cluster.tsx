@@ -34,8 +34,8 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
             <p class="muted">
               The hash of a key chooses its partition, and the colour is the {unit} with its first copy.
               {overview.regions.length > 1 &&
-                ` Each region has copies of its own: ${Object.keys(layout.replica_lists).join(", ")}, from the outside to the inside.`}{" "}
-              Point at a {unit} to see all of its copies.
+                ` Each region has its own band: ${Object.keys(layout.replica_lists).join(", ")}, from the outside to the inside.`}{" "}
+              Point at a {unit} to see all of its partitions.
             </p>
           </section>
         )}

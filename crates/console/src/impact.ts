@@ -25,21 +25,20 @@ export function impactOf(overview: Overview, layout: Layout | undefined): Impact
   // A node that cannot reach a majority is not ready. Report only the nodes that are down, because
   // they are the cause.
   const missing = down.length > 0 ? down : notUp;
-  const regions = overview.regions.length > 1;
   if (missing.length === 0) {
-    const copies = layout ? copiesOf(layout) : 0;
-    const each = regions ? " in each region" : "";
     return {
       level: "ok",
       headline: `${overview.nodes.length === 1 ? "The node is" : `All ${overview.nodes.length} nodes are`} up`,
-      detail: copies ? `Each key has ${count(copies, "copy", "copies")}${each}.` : "",
+      detail: layout ? copiesText(layout) : "",
     };
   }
   const names = machinesOf(missing, overview.nodes);
   const state = down.length > 0 ? "down" : "not ready";
   const headline = `${list(names)} ${names.length === 1 ? "is" : "are"} ${state}`;
   if (!layout) return { level: "warn", headline, detail: "" };
-  const lines = Object.keys(layout.replica_lists).map((region) => regionImpact(overview, layout, region));
+  const lines = Object.keys(layout.replica_lists).flatMap((region) =>
+    copiesIn(layout, region).map((copies) => regionImpact(overview, layout, region, copies)),
+  );
   const worst = lines.find((line) => line.level === "bad") ?? lines.find((line) => line.detail);
   return { level: worst?.level ?? "warn", headline, detail: worst?.detail ?? "" };
 }
@@ -54,35 +53,49 @@ function machinesOf(nodes: NodeOverview[], all: NodeOverview[]): string[] {
   });
 }
 
-function copiesOf(layout: Layout): number {
-  const first = Object.values(layout.replica_lists)[0]?.[0];
-  return first?.length ?? layout.replicas;
+const alteredSets = (layout: Layout) => Object.values(layout.altered_sets ?? {});
+
+/** The numbers of copies in a region: the cluster's initial number, and that of each altered replica set there. */
+function copiesIn(layout: Layout, region: string): number[] {
+  const sets = alteredSets(layout).filter((set) => set.regions?.includes(region) ?? true);
+  const length = layout.replica_lists[region]?.[0]?.length ?? 0;
+  return [...new Set([...sets.map((set) => set.n), layout.replicas].map((n) => Math.min(n, length)))];
 }
 
-function regionImpact(overview: Overview, layout: Layout, region: string): Omit<Impact, "headline"> {
+function copiesText(layout: Layout): string {
+  const regions = Object.keys(layout.replica_lists);
+  const [copies, ...others] = new Set(regions.flatMap((region) => copiesIn(layout, region)));
+  if (!copies || others.length > 0 || alteredSets(layout).length > 0) {
+    return "The number of copies of a key depends on its replica set and the region.";
+  }
+  return `By default, each key has ${count(copies, "copy", "copies")}${regions.length > 1 ? " in each region" : ""}.`;
+}
+
+function regionImpact(overview: Overview, layout: Layout, region: string, copies: number): Omit<Impact, "headline"> {
   const here = overview.nodes.filter((node) => node.region === region);
   const up = new Set(here.filter((node) => !isDown(node)).map((node) => node.id));
   if (up.size === here.length) return { level: "warn", detail: "" };
   const where = overview.regions.length > 1 ? ` in ${region}` : "";
-  const partitions = layout.replica_lists[region] ?? [];
-  const copies = partitions[0]?.length ?? 0;
+  // The layout does not say which of the altered sets is `default`, so name the buckets by their number of copies.
+  const scope = alteredSets(layout).length > 0 ? `Buckets with ${count(copies, "copy", "copies")}${where}: ` : "";
+  const partitions = (layout.replica_lists[region] ?? []).map((ids) => ids.slice(0, copies));
   const majority = Math.floor(copies / 2) + 1;
   // A quorum needs different machines.
   const machines = byMachine(here);
   const running = machines.filter(({ nodes }) => !nodes.every(isDown)).length;
   if (running < majority) {
     const needed = count(majority, machines.length < here.length ? "machine" : "node");
-    const detail = `Requests${where} are refused: they need ${needed}, and ${running} of ${machines.length} ${running === 1 ? "is" : "are"} up.`;
+    const detail = `${scope}Requests${where} are refused: they need ${needed}, and ${running} of ${machines.length} ${running === 1 ? "is" : "are"} up.`;
     return { level: "bad", detail };
   }
   const inReach = partitions.map((ids) => ids.filter((id) => up.has(id)).length);
   const few = inReach.filter((number) => number < majority).length;
   if (few === 0) {
     const least = Math.min(...inReach);
-    const detail = `Reads and writes${where} go on: each key still has at least ${least} of its ${copies} copies within reach. A node that comes back gets what it missed.`;
+    const detail = `${scope}Reads and writes${where} go on: each key still has at least ${least} of its ${copies} copies within reach. A node that comes back gets what it missed.`;
     return { level: "warn", detail };
   }
   const part = Math.max(1, Math.round((100 * few) / partitions.length));
-  const detail = `Writes${where} go on, because other nodes accept them. But most copies of ${part} % of the keys are unreachable, so reads of these keys may miss earlier writes.`;
+  const detail = `${scope}Writes${where} go on, because other nodes accept them. But most copies of ${part} % of the keys are unreachable, so reads of these keys may miss earlier writes.`;
   return { level: "bad", detail };
 }

@@ -63,6 +63,7 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
   );
   const isLinearizable = (name: string) =>
     buckets?.some((bucket) => bucket.name === name && bucket.consistency === "linearizable");
+  const properties = buckets?.find((bucket) => bucket.name === current);
   return (
     <section class="card" aria-labelledby="buckets">
       <h1 id="buckets">Buckets</h1>
@@ -89,6 +90,12 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
               {bucket.name} <span class="muted">{bucket.kind === "register" ? "" : bucket.kind}</span>
               {isLinearizable(bucket.name) && <span class="muted"> linearizable</span>}
             </a>
+            {bucket.name === properties?.name && (
+              <p class="muted">
+                Replica set {properties.replica_set}
+                {properties.home && `, home region ${properties.home}`}
+              </p>
+            )}
           </li>
         ))}
       </ul>

@@ -3,6 +3,7 @@
 import { useMemo } from "preact/hooks";
 import type { Layout, NodeOverview } from "./api";
 import { byMachine } from "./machines";
+import { count } from "./words";
 
 const SIZE = 400;
 const OUTER = 196;
@@ -71,11 +72,7 @@ interface RingProps {
 
 export function Ring({ layout, nodes, focus, onFocus, partition }: RingProps) {
   const paths = useMemo(() => pathsOf(layout), [layout]);
-  const regions = Object.keys(layout.replica_lists);
-  const copies = Object.values(layout.replica_lists)[0]?.[0]?.length ?? 0;
-  const label =
-    `The ring: ${layout.partitions} partitions, each with ${copies} ` +
-    `${copies === 1 ? "copy" : "copies"}${regions.length > 1 ? " in each region" : ""}.`;
+  const label = `The ring: ${count(layout.partitions, "partition")}.`;
   const turn = ((partition ?? 0) + 0.5) / layout.partitions;
   return (
     <svg class="ring" viewBox={`0 0 ${SIZE} ${SIZE}`} role="img" aria-label={label}>

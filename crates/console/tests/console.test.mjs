@@ -160,6 +160,36 @@ test("96 nodes are six machines, and those with problems come first", async () =
   await page.close();
 });
 
+test("each altered replica set counts only its own copies", async () => {
+  const real = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
+  const ids = ["1", "2", "3", "4", "5"];
+  const nodes = ids.map((id) => ({ ...real.nodes[0], id, name: `node-${id}`, machine: `node-${id}` }));
+  const layout = { version: 1, partitions: 1, replicas: 3, nodes, replica_lists: { local: [ids] } };
+  const altered_sets = { a: { n: 5, regions: null }, b: { n: 1, regions: ["us"] } };
+  const page = await open("cluster");
+  await page.route("**/v1/cluster/layout", (to) => to.fulfill({ json: { ...layout, altered_sets } }));
+  await page.route("**/v1/cluster", (to) => to.fulfill({ json: { ...real, nodes } }));
+  await page.reload();
+  await page.getByText("The number of copies of a key depends on its replica set").waitFor();
+  nodes[0].state = "down";
+  await page.getByText(/Buckets with 5 copies: Reads and writes go on.* 4 of its 5 copies/).waitFor();
+  nodes[1].state = "down";
+  await page.getByText(/Buckets with 3 copies: Writes go on.* most copies of 100 %/).waitFor();
+  assert.deepEqual(page.errors, []);
+  await page.close();
+});
+
+test("a bucket shows its replica set, and a staged alteration is listed", async () => {
+  const page = await open("keys/carts");
+  await page.getByText("Replica set default, home region local").waitFor();
+  const plan = await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json();
+  const json = { ...plan, changes: { "replica set shop": "gets n=5" } };
+  await page.route("**/v1/cluster/plan", (to) => to.fulfill({ json }));
+  await page.getByRole("link", { name: "Changes" }).click();
+  await page.getByText("replica set shop gets n=5").waitFor();
+  await page.close();
+});
+
 test("siblings stand side by side, and one button merges them", async () => {
   const page = await open("keys/carts/ada");
   await page.getByText("2 values were written without knowing of each other").waitFor();

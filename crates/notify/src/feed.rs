@@ -166,7 +166,8 @@ impl Shared {
     }
 
     /// The nodes to poll, and whether they are near. Messages come from everywhere. Changes
-    /// come from this region, if it has replicas of the bucket.
+    /// come from this region, if it has replicas of the bucket. An alteration of the replica set
+    /// can change that, so the feed asks again with each new list of nodes.
     async fn wanted(&self, nodes: &Nodes) -> Vec<(NodeId, bool)> {
         let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {
             return nodes.all.clone();

@@ -1,8 +1,11 @@
 //! Watches and mirrors of the Rust client.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::{Error, Kind, Watch, WatchEvent};
+use quorate_client::{Client, Error, Kind, Watch, WatchEvent};
+use quorate_protocol::ApplyLayout;
+use quorate_ring::{Alteration, Replication};
 use quorate_testing::Cluster;
 
 /// Less than the timer of a watcher, so that only a notification can be in time.
@@ -58,6 +61,57 @@ async fn a_watch_of_a_counter_goes_on_whichever_node_stops() -> Result<(), Error
         views.counter("home").incr().await?;
         while next(&mut watch).await? != format!("home={node}") {}
         cluster.restart(node);
+    }
+    Ok(())
+}
+
+/// Moves a replica set to these regions, and waits for the end of the change.
+async fn alter(client: &Client, name: &str, regions: &[&str]) {
+    let client = client.for_commands();
+    let known = client.layouts().await.unwrap();
+    let named = known.sets.into_iter().find(|set| set.name == name);
+    let set = named.expect("the set exists").set;
+    let to = Replication {
+        n: set.n,
+        regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
+        home: None,
+    };
+    let apply = ApplyLayout {
+        version: known.live.current.version() + 1,
+        nodes: known.live.current.nodes().to_vec(),
+        dead: BTreeSet::new(),
+        accept_loss: false,
+        level: None,
+        alterations: vec![Alteration { set, to }],
+    };
+    let version = client.apply_layout(apply).await.unwrap();
+    let ended = async {
+        while client.layouts().await.unwrap().live.current.version() < version {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
+    ended.expect("the change ends");
+}
+
+#[tokio::test]
+async fn a_watch_goes_on_when_its_region_loses_or_gains_the_replica_set() -> Result<(), Error> {
+    let cluster = Cluster::in_regions(&["eu", "us"]);
+    let client = cluster.client();
+    let bucket = client.bucket("b").replica_set("shop").ensure().await?;
+    let mut watch = bucket.watch("k");
+    while next(&mut watch).await? != "ready" {}
+    let mut number = 0;
+    for region in ["us", "eu", "us"] {
+        alter(&client, "shop", &[region]).await;
+        let shown = bucket.properties().await?;
+        assert_eq!((shown.replica_set(), shown.home()), ("shop", Some(region)));
+        // The checks that a new layout causes can find only the first values.
+        for _ in 0..10 {
+            number += 1;
+            bucket.put_json("k", &number).await?;
+            while next(&mut watch).await? != format!("k={number}") {}
+        }
     }
     Ok(())
 }

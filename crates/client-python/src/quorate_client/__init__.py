@@ -41,7 +41,7 @@ from ._requests import (
 )
 from ._session import Session
 from ._sync import Bucket, Client, Counter, Flag, Lock, Map, Register, Set, Watch
-from ._values import Found, Shown, Value, Written
+from ._values import Changed, Counted, Found, Shown, Value, Written
 from ._watch import AsyncWatch
 
 __all__ = [
@@ -60,11 +60,13 @@ __all__ = [
     "Bucket",
     "BucketProperties",
     "ChangeOptions",
+    "Changed",
     "Client",
     "ConditionError",
     "ConditionalOptions",
     "ContendedError",
     "CountOptions",
+    "Counted",
     "Counter",
     "Flag",
     "Found",

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import copy
 import functools
 import os
 import random
+import secrets
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -54,7 +56,7 @@ from ._requests import (
 )
 from ._sending import Sender, checked_urls
 from ._session import Session
-from ._values import Found, Shown, Written
+from ._values import Changed, Counted, Found, Shown, Written
 from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
@@ -295,6 +297,9 @@ class AsyncBucket:
         until the timeout, and `TypeError` if `merge` returns `None`. To store nothing, raise an
         exception in `merge`, for example if a session has ended.
 
+        Each retry takes a reservation at the key's write owner, in the home region of the bucket.
+        Other updates of the key then wait briefly, so that a far region does not starve.
+
         `ttl` is that of the result. The default is that of the bucket, not that of the old values.
         With `ttl_if_new` instead, the result expires when the old value would have.
 
@@ -337,13 +342,16 @@ class AsyncBucket:
             reads["timeout"] = _left(deadline)
             answer = await self._send("GET", "keys", key, reads, waits_for_primary=waits)
             found = _values.found(key, answer)
-            merged = merge([_values.decode_json(key, value) for value in found.siblings])
-            if merged is None:
-                raise TypeError(
-                    f"'{key}' was not changed, because the function returned None: it must return "
-                    "the new value"
-                )
-            changes: Any = {**options, "context": found.context}
+            try:
+                merged = _merged(found, merge)
+            except Exception:
+                if "reservation" in reads:
+                    # This put always fails, and ends the reservation before its timeout.
+                    release: Any = {**reads, "if_match": "none", "timeout": _left(deadline)}
+                    with contextlib.suppress(QuorateError):
+                        await self._put(key, _values.encode(b""), release, waits_for_primary=False)
+                raise
+            changes: Any = {**reads, **options, "context": found.context}
             # HTTP has no condition for siblings. If another write comes first, it becomes a sibling
             # of the merged value, and the next update merges the two.
             if not found:
@@ -363,6 +371,7 @@ class AsyncBucket:
                     raise ContendedError(f"other writes of '{key}' always came first") from error
             await self._client._sender.transport.sleep(pause)
             pause_max = min(2 * pause_max, UPDATE_PAUSE_MAX_S)
+            reads["reservation"] = secrets.randbits(31)
 
     async def delete(self, key: str, **options: Unpack[ConditionalOptions]) -> int | None:
         """Deletes the values that the context covers, or without one, all that a read returns.
@@ -559,29 +568,33 @@ class AsyncTyped:
         self._fields = fields
         """The fields that lead to the value, from the outermost map."""
 
-    async def delete(self, **options: Unpack[ChangeOptions]) -> None:
-        """Removes the content that a read returns, or with a context, what that covers."""
+    async def delete(self, **options: Unpack[ChangeOptions]) -> int | None:
+        """Removes the content that a read returns, or with a context, what that covers.
+
+        Returns the fencing token if the bucket is linearizable.
+        """
         if self._fields:
             *outer, field = self._fields
-            await AsyncMap(self._bucket, self._key, tuple(outer)).remove(field, **options)
-            return
+            parent = AsyncMap(self._bucket, self._key, tuple(outer))
+            return (await parent.remove(field, **options)).fencing_token
         check_options(options, ConditionalOptions)
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
-        await self._bucket._send("DELETE", "crdt", self._key, params, headers=headers)
+        answer = await self._bucket._send("DELETE", "crdt", self._key, params, headers=headers)
+        return _values.fencing_token(answer)
 
     async def _read(self, options: GetOptions) -> Any:
         """The value, or `None` if it is absent."""
         return self._select(await self._bucket.show(self._key, **options))
 
-    def _select(self, shown: Shown | None) -> Any:
+    def _select(self, shown: Shown | Changed | None) -> Any:
         """This value in that of the key."""
         value = shown and shown.value
         for field in self._fields:
             value = value and value.get(field)
         return value
 
-    async def _change(self, options: ChangeOptions, operation: Any) -> Shown | None:
+    async def _change(self, options: ChangeOptions, operation: Any) -> Changed:
         for field in reversed(self._fields):
             operation = {"update": {field: operation}}
         check_options(options, ChangeOptions)
@@ -595,7 +608,7 @@ class AsyncTyped:
         answer = await self._bucket._send(
             "POST", "crdt", self._key, params, headers=headers, json=document
         )
-        return _values.shown(answer)
+        return _values.changed(answer)
 
 
 class AsyncCounter(AsyncTyped):
@@ -606,7 +619,7 @@ class AsyncCounter(AsyncTyped):
         # Numbers of more than 64 bits are texts.
         return int(await self._read(options) or 0)
 
-    async def add(self, by: int, **options: Unpack[AddOptions]) -> int:
+    async def add(self, by: int, **options: Unpack[AddOptions]) -> Counted:
         """Adds to the counter, and returns the new number. A negative number subtracts.
 
         The number may lack what others have just added. To limit it, use `min` or `max`: if the
@@ -620,21 +633,22 @@ class AsyncCounter(AsyncTyped):
         check_options(options, AddOptions)
         changing: Any = {**options, "return_body": True}
         operation = {"increment": by, **_moved(changing, "min", "max")}
-        shown = await self._change(changing, operation)
-        if shown:
-            return int(self._select(shown) or 0)
-        # Another client has deleted the counter, or the node had no memory for the number.
+        changed = await self._change(changing, operation)
+        # The answer lacks the number if another client has deleted the counter, or if the node had
+        # no memory for it.
         try:
-            return await self.get()
+            number = Counted(self._select(changed) or 0) if changed else Counted(await self.get())
         except QuorateError as error:
             text = f"the number was added, but the counter cannot be read: {error}"
             raise NoAnswerError(text, may_have_happened=True) from error
+        number.fencing_token = changed.fencing_token
+        return number
 
-    async def incr(self, **options: Unpack[AddOptions]) -> int:
+    async def incr(self, **options: Unpack[AddOptions]) -> Counted:
         """Adds 1, and returns the new number. `max` is the same as in `add`."""
         return await self.add(1, **options)
 
-    async def decr(self, **options: Unpack[AddOptions]) -> int:
+    async def decr(self, **options: Unpack[AddOptions]) -> Counted:
         """Subtracts 1, and returns the new number. `min` is the same as in `add`."""
         return await self.add(-1, **options)
 
@@ -646,11 +660,11 @@ class AsyncSet(AsyncTyped):
         """The elements."""
         return set(await self._read(options) or ())
 
-    async def add(self, *elements: str, **options: Unpack[ChangeOptions]) -> Shown | None:
+    async def add(self, *elements: str, **options: Unpack[ChangeOptions]) -> Changed:
         """Adds elements."""
         return await self._change(options, {"add": elements})
 
-    async def remove(self, *elements: str, **options: Unpack[ChangeOptions]) -> Shown | None:
+    async def remove(self, *elements: str, **options: Unpack[ChangeOptions]) -> Changed:
         """Removes elements. An element that another client adds at the same time stays."""
         return await self._change(options, {"remove": elements})
 
@@ -665,9 +679,7 @@ class AsyncMap(AsyncTyped):
         """The fields, such as `{"name_register": "Ada", "visits_counter": 2}`."""
         return await self._read(options) or {}
 
-    async def update(
-        self, fields: Mapping[str, Any], **options: Unpack[ChangeOptions]
-    ) -> Shown | None:
+    async def update(self, fields: Mapping[str, Any], **options: Unpack[ChangeOptions]) -> Changed:
         """Changes several fields at once.
 
         `fields` has the change of each, such as `{"name_register": "Ada", "visits_counter":
@@ -675,7 +687,7 @@ class AsyncMap(AsyncTyped):
         """
         return await self._change(options, {"update": fields})
 
-    async def remove(self, *fields: str, **options: Unpack[ChangeOptions]) -> Shown | None:
+    async def remove(self, *fields: str, **options: Unpack[ChangeOptions]) -> Changed:
         """Removes fields, such as `visits_counter`."""
         return await self._change(options, {"remove": fields})
 
@@ -711,7 +723,7 @@ class AsyncRegister(AsyncTyped):
         text: str | None = await self._read(options)
         return text
 
-    async def set(self, text: str, **options: Unpack[ChangeOptions]) -> Shown | None:
+    async def set(self, text: str, **options: Unpack[ChangeOptions]) -> Changed:
         """Sets the text."""
         return await self._change(options, text)
 
@@ -723,9 +735,20 @@ class AsyncFlag(AsyncTyped):
         """Whether the flag is set."""
         return bool(await self._read(options))
 
-    async def set(self, is_set: bool, **options: Unpack[ChangeOptions]) -> Shown | None:
+    async def set(self, is_set: bool, **options: Unpack[ChangeOptions]) -> Changed:
         """Sets the flag, or clears it."""
         return await self._change(options, is_set)
+
+
+def _merged(found: Found, merge: Callable[[list[Any]], T]) -> T:
+    """Calls the function of an update."""
+    merged = merge([_values.decode_json(found.key, value) for value in found.siblings])
+    if merged is None:
+        raise TypeError(
+            f"'{found.key}' was not changed, because the function returned None: it must return "
+            "the new value"
+        )
+    return merged
 
 
 def _left(deadline: float) -> float:

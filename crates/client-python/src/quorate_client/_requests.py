@@ -103,6 +103,7 @@ class BucketProperties(TypedDict, total=False):
     kind: Literal["register", "lww", "counter", "set", "map", "redis"]
     consistency: Literal["eventual", "linearizable"]
     group_by: str
+    replica_set: str
     n: int
     regions: list[str]
     r: Quorum

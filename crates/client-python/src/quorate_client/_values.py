@@ -89,6 +89,28 @@ class Shown:
     expires: datetime | None
 
 
+@dataclass(frozen=True)
+class Changed:
+    """The result of an operation on a set or map. False unless it has the new value."""
+
+    fencing_token: int | None
+    """In a linearizable bucket, a number that rises with each write of the key."""
+    value: Any = None
+    """With `return_body`, this and the next two are as in `Shown`."""
+    context: str | None = None
+    expires: datetime | None = None
+
+    def __bool__(self) -> bool:
+        return self.context is not None
+
+
+class Counted(int):
+    """The result of an addition to a counter: the new number."""
+
+    fencing_token: int | None = None
+    """In a linearizable bucket, a number that rises with each write of the key."""
+
+
 class Written(str):
     """The result of a put: a context that covers only this write."""
 
@@ -199,6 +221,12 @@ def shown(answer: httpx.Response) -> Shown | None:
     if "value" not in document:
         return None
     return Shown(document["value"], document["context"], _time(document.get("expires")))
+
+
+def changed(answer: httpx.Response) -> Changed:
+    """Reads the answer to an operation on a counter, set or map."""
+    token, new = fencing_token(answer), shown(answer)
+    return Changed(token, new.value, new.context, new.expires) if new else Changed(token)
 
 
 def _time(text: str | None) -> datetime | None:

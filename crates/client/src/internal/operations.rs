@@ -24,7 +24,7 @@ const READY_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct FailoverStats {
     /// How often it has left a region that was down.
     pub failovers: u64,
-    /// How often it has returned to its home region.
+    /// How often it has returned to its local region.
     pub failbacks: u64,
     /// How many refused requests it has sent to another region.
     pub cross_region_retries: u64,

@@ -2,17 +2,17 @@
 //! the driver reports what it has seen, and sends the probes.
 //!
 //! Another region may lack the latest writes, and has its own owners of Redis keys. So a client
-//! sends all requests to its *home* region until that is down. Then it moves to the nearest region
-//! that is up, and stays there until its home region is back. `health` decides whether a region is
+//! sends all requests to its *local* region until that is down. Then it moves to the nearest region
+//! that is up, and stays there until its local region is back. `health` decides whether a region is
 //! down.
 //!
-//! The home region is the configured one, or else the nearest one. Until the first request, every
+//! The local region is the configured one, or else the nearest one. Until the first request, every
 //! measurement counts, because a pause may have delayed a handshake. After it, only the first
 //! measurement of a region can make it the nearest, because later ones would let load move a
 //! client.
 
 mod health;
-mod home;
+mod local_region;
 mod shortage;
 #[cfg(test)]
 mod tests;
@@ -25,7 +25,7 @@ use quorate_ring::{Layout, NodeId};
 
 pub(crate) use self::health::PROBE_INTERVAL;
 use self::health::{Health, Refusing};
-pub(crate) use self::home::DefaultHome;
+pub(crate) use self::local_region::DefaultLocalRegion;
 use self::shortage::Shortage;
 
 /// The time between two RTT probes of a region. It limits how often a client dials a region that is
@@ -51,9 +51,9 @@ pub(crate) type RegionName = Arc<str>;
 /// What the configuration says about regions.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionPolicy {
-    /// The client's home region. `None` for the nearest.
+    /// The client's local region. `None` for the nearest.
     pub(crate) region: Option<String>,
-    /// Whether the client may leave its home region.
+    /// Whether the client may leave its local region.
     pub(crate) allows_failover: bool,
 }
 
@@ -70,8 +70,8 @@ pub(crate) struct Event {
 pub(crate) enum EventKind {
     Failover(&'static str),
     Failback,
-    /// `to` is the home region from now on.
-    NewHome,
+    /// `to` is the local region from now on.
+    NewLocalRegion,
     /// Single requests go to `to`. This is reported at most once in [`RETRY_LOG_INTERVAL`].
     CrossRegionRetry(&'static str),
 }
@@ -105,7 +105,7 @@ struct Region {
     contact: Option<NodeId>,
     /// The shortest measurement, because load can only make one longer.
     round_trip: Option<Duration>,
-    /// Whether the next measurement may make this the client's home region.
+    /// Whether the next measurement may make this the client's local region.
     may_be_nearest: bool,
     /// Counts probes, so that each goes to another node.
     probes: usize,
@@ -128,11 +128,11 @@ impl Region {
 #[derive(Debug)]
 pub(crate) struct Regions {
     all: Vec<Region>,
-    home: RegionName,
+    local: RegionName,
     /// The region that gets the requests.
     current: RegionName,
-    /// Whether the client chooses its home region, because none is configured.
-    chooses_home: bool,
+    /// Whether the client chooses its local region, because none is configured.
+    chooses_local_region: bool,
     allows_failover: bool,
     /// Whether a request was routed. Before that, a change of the region is no event.
     is_used: bool,
@@ -156,12 +156,12 @@ impl Regions {
     ) -> Self {
         // A node that has not joined yet is in no layout.
         let reached = layout.node(first).unwrap_or(&layout.nodes()[0]);
-        let home = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
+        let local = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
         let mut regions = Regions {
             all: Vec::new(),
-            current: home.clone(),
-            home,
-            chooses_home: policy.region.is_none(),
+            current: local.clone(),
+            local,
+            chooses_local_region: policy.region.is_none(),
             allows_failover: policy.allows_failover,
             is_used: false,
             is_ticking: false,
@@ -172,7 +172,7 @@ impl Regions {
         };
         regions.use_layout(layout);
         for region in &mut regions.all {
-            region.may_be_nearest = policy.region.is_none() && region.name != regions.home;
+            region.may_be_nearest = policy.region.is_none() && region.name != regions.local;
         }
         regions.answered(first);
         regions
@@ -205,19 +205,19 @@ impl Regions {
                 self.all.push(region);
             }
         }
-        if self.chooses_home
-            && self.named(&self.home).is_none()
+        if self.chooses_local_region
+            && self.named(&self.local).is_none()
             && let Some(best) = self.best(None)
         {
-            self.set_home(best.name.clone());
+            self.set_local_region(best.name.clone());
         }
         self.choose();
     }
 
-    fn set_home(&mut self, to: RegionName) {
-        let from = std::mem::replace(&mut self.home, to.clone());
+    fn set_local_region(&mut self, to: RegionName) {
+        let from = std::mem::replace(&mut self.local, to.clone());
         self.current = to.clone();
-        self.report(from, to, EventKind::NewHome);
+        self.report(from, to, EventKind::NewLocalRegion);
         self.choose();
     }
 
@@ -253,7 +253,7 @@ impl Regions {
             (
                 region.health.is_unreachable(),
                 is_down,
-                is_down || region.name != self.home,
+                is_down || region.name != self.local,
                 region.name != self.current,
                 region.round_trip.unwrap_or(Duration::MAX),
             )
@@ -264,7 +264,7 @@ impl Regions {
     fn choose(&mut self) {
         let to = match self.best(None) {
             Some(best) if self.allows_failover => &best.name,
-            _ => &self.home,
+            _ => &self.local,
         };
         if *to == self.current {
             return;
@@ -272,7 +272,7 @@ impl Regions {
         let to = to.clone();
         let from = std::mem::replace(&mut self.current, to.clone());
         let outage = self.named(&from).and_then(|from| from.health.outage());
-        let kind = if to == self.home {
+        let kind = if to == self.local {
             EventKind::Failback
         } else {
             EventKind::Failover(outage.unwrap_or("it has left the cluster"))
@@ -285,28 +285,28 @@ impl Regions {
         std::mem::take(&mut self.events)
     }
 
-    /// The home region, if the client has chosen it among several.
-    pub(crate) fn chosen_home(&self) -> Option<RegionName> {
-        (self.chooses_home && self.all.len() > 1).then(|| self.home.clone())
+    /// The local region, if the client has chosen it among several.
+    pub(crate) fn chosen_local_region(&self) -> Option<RegionName> {
+        (self.chooses_local_region && self.all.len() > 1).then(|| self.local.clone())
     }
 
     /// Whether requests go to another region than the client's own.
     pub(crate) fn is_failed_over(&self) -> bool {
-        self.current != self.home
+        self.current != self.local
     }
 
     /// Whether requests may ever go to this region.
     pub(crate) fn allows(&self, region: &str) -> bool {
-        self.allows_failover || *self.home == *region
+        self.allows_failover || *self.local == *region
     }
 
-    /// The region for a request. If the home region is down because it refuses such requests, it
+    /// The region for a request. If the local region is down because it refuses such requests, it
     /// gets one of them each second.
     pub(crate) fn route(&mut self, request: &Request, now: Instant) -> RegionName {
         self.is_used = true;
-        let home = self.all.iter_mut().find(|region| region.name == self.home);
-        if home.is_some_and(|home| home.health.take_half_open(request, now)) {
-            return self.home.clone();
+        let local = self.all.iter_mut().find(|region| region.name == self.local);
+        if local.is_some_and(|local| local.health.take_half_open(request, now)) {
+            return self.local.clone();
         }
         self.current.clone()
     }
@@ -412,34 +412,36 @@ impl Regions {
         }
     }
 
-    pub(crate) fn home_round_trip(&self) -> Option<Duration> {
-        self.named(&self.home)?.round_trip
+    pub(crate) fn local_round_trip(&self) -> Option<Duration> {
+        self.named(&self.local)?.round_trip
     }
 
     /// Records a measured round trip to a node.
     pub(crate) fn measured(&mut self, node: NodeId, round_trip: Duration) {
-        let home = self.home_round_trip();
-        let is_choosing = self.chooses_home && !self.is_used;
+        let local = self.local_round_trip();
+        let is_choosing = self.chooses_local_region && !self.is_used;
         let Some(region) = self.of_node(node) else {
             return;
         };
         let shortest = round_trip.min(region.round_trip.unwrap_or(round_trip));
         region.round_trip = Some(shortest);
-        let is_nearer = home.is_some_and(|home| shortest + NEARER_BY.max(shortest / 4) < home);
+        let is_nearer = local.is_some_and(|local| shortest + NEARER_BY.max(shortest / 4) < local);
         let (is_first, name) = (
             std::mem::take(&mut region.may_be_nearest),
             region.name.clone(),
         );
-        if is_nearer && name != self.home && (is_choosing || (is_first && self.allows_failover)) {
-            self.set_home(name);
+        if is_nearer && name != self.local && (is_choosing || (is_first && self.allows_failover)) {
+            self.set_local_region(name);
         }
     }
 
     /// The nodes to probe in order to find the nearest region. None if no region can be nearer.
-    /// They include nodes of the home region, whose first measurement may have met a pause.
+    /// They include nodes of the local region, whose first measurement may have met a pause.
     pub(crate) fn probes_for_nearest(&mut self) -> Vec<NodeId> {
-        let is_far = self.home_round_trip().is_some_and(|home| home > NEARER_BY);
-        if !is_far || self.chosen_home().is_none() {
+        let is_far = self
+            .local_round_trip()
+            .is_some_and(|local| local > NEARER_BY);
+        if !is_far || self.chosen_local_region().is_none() {
             return Vec::new();
         }
         self.all.iter_mut().flat_map(Region::next_round).collect()
@@ -459,10 +461,10 @@ impl Regions {
         probes.collect()
     }
 
-    /// Whether a region is suspect, or the client waits for its home region to return.
+    /// Whether a region is suspect, or the client waits for its local region to return.
     fn needs_ticks(&self) -> bool {
         let is_awaited = |region: &Region| {
-            region.health.is_suspect() || (region.name == self.home && self.is_failed_over())
+            region.health.is_suspect() || (region.name == self.local && self.is_failed_over())
         };
         self.all.iter().any(is_awaited)
     }

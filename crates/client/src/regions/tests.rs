@@ -108,7 +108,7 @@ impl World {
         let reason = |event: Event| match event.kind {
             EventKind::Failover(reason) => Some(Some(reason)),
             EventKind::Failback => Some(None),
-            EventKind::NewHome | EventKind::CrossRegionRetry(_) => None,
+            EventKind::NewLocalRegion | EventKind::CrossRegionRetry(_) => None,
         };
         let events = self.regions.take_events();
         events.into_iter().filter_map(reason).collect()
@@ -255,7 +255,7 @@ fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
         }
         assert_eq!(world.region(), next);
     }
-    // Only its home region makes the client leave a region that is up.
+    // Only its local region makes the client leave a region that is up.
     world.run(3_000, &EU);
     assert_eq!(world.region(), "ap");
     world.run(1_000, &[]);
@@ -425,7 +425,7 @@ fn only_writes_that_store_a_time_show_that_clock_skew_has_ended() {
 }
 
 #[test]
-fn a_slow_handshake_does_not_decide_the_home_region() {
+fn a_slow_handshake_does_not_decide_the_local_region() {
     for (first, other) in [(1, 7), (7, 1)] {
         let mut world = World::new(None, true, first);
         let handshake = |node| if node == 1 { 100 * MS } else { 50 * MS };
@@ -439,7 +439,7 @@ fn a_slow_handshake_does_not_decide_the_home_region() {
 }
 
 #[test]
-fn the_nearest_region_replaces_a_retired_home_region_unless_that_is_configured() {
+fn the_nearest_region_replaces_a_retired_local_region_unless_that_is_configured() {
     for region in [None, Some("eu")] {
         let mut world = World::new(region, true, 1);
         for (node, ms) in [(1, 1), (7, 90), (13, 220)] {
@@ -464,23 +464,23 @@ fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
 }
 
 #[test]
-fn the_home_region_does_not_depend_on_the_endpoint_that_answers_first() {
-    use DefaultHome::{FirstEndpoint, Nearest};
-    let home = |default: DefaultHome, allows_failover, nodes: &[u64], reached| {
+fn the_local_region_does_not_depend_on_the_endpoint_that_answers_first() {
+    use DefaultLocalRegion::{FirstEndpoint, Nearest};
+    let local = |default: DefaultLocalRegion, allows_failover, nodes: &[u64], reached| {
         let endpoints = nodes.iter().map(|id| format!("10.0.0.{id}:7400"));
         let mut config = ClientConfig::new(endpoints, "ca.pem", "c.pem", "k.pem");
         config.region_failover = allows_failover;
         default.resolve(&config, &layout(&["eu", "us"]), NodeId(reached))
     };
     let eu = Some("eu".to_owned());
-    assert_eq!(home(FirstEndpoint, true, &[1, 7], 7).unwrap(), eu);
-    assert_eq!(home(FirstEndpoint, true, &[99, 2], 2).unwrap(), eu);
-    assert_eq!(home(Nearest, true, &[1, 7], 7).unwrap(), None);
+    assert_eq!(local(FirstEndpoint, true, &[1, 7], 7).unwrap(), eu);
+    assert_eq!(local(FirstEndpoint, true, &[99, 2], 2).unwrap(), eu);
+    assert_eq!(local(Nearest, true, &[1, 7], 7).unwrap(), None);
     for default in [FirstEndpoint, Nearest] {
-        assert_eq!(home(default, false, &[1, 2], 2).unwrap(), eu);
-        assert_eq!(home(default, false, &[99], 2).unwrap(), eu);
+        assert_eq!(local(default, false, &[1, 2], 2).unwrap(), eu);
+        assert_eq!(local(default, false, &[99], 2).unwrap(), eu);
         for nodes in [[1, 7], [98, 99]] {
-            let refused = home(default, false, &nodes, 7);
+            let refused = local(default, false, &nodes, 7);
             assert!(matches!(refused, Err(ConfigError::NoRegion { .. })));
         }
     }

@@ -173,6 +173,7 @@ async fn the_progress_of_a_layout_change_is_returned() {
             node: "node-1".into(),
             live: live.clone(),
             history: Vec::new(),
+            sets: Vec::new(),
         })));
         let asked = http.store.calls().len();
         let status = Answer::Status(ClusterStatus {
@@ -221,4 +222,16 @@ async fn the_progress_of_a_layout_change_is_returned() {
     script(&live);
     let text = http.get("/v1/cluster/progress").await.body;
     assert!(String::from_utf8_lossy(text.as_ref()).contains("\"dropping\""));
+}
+
+#[tokio::test]
+async fn the_document_has_all_fields_of_a_layout() {
+    let spec = LayoutSpec::new(1, (1..=3).map(node).collect());
+    let layout = Layout::first(ClusterId(7), spec).expect("a layout");
+    let layout = serde_json::to_value(&layout).expect("JSON");
+    let document = Http::new().get("/openapi.json").await.json();
+    let documented = &document["components"]["schemas"]["Layout"]["properties"];
+    for field in layout.as_object().expect("an object").keys() {
+        assert!(documented.get(field).is_some(), "{field}");
+    }
 }

@@ -226,6 +226,8 @@ mod tests {
         );
         assert_eq!(read.sloppy, Some(false));
         assert_eq!(read.regions, Some(vec!["eu".to_owned(), "us".to_owned()]));
+        let named = changes(br#"{"replica_set": "shop"}"#).unwrap();
+        assert_eq!(named.replica_set.as_deref(), Some("shop"));
         let ttl = |document: &[u8]| changes(document).unwrap().ttl;
         assert_eq!(ttl(br#"{"ttl": "1h"}"#), Some(Lifetime::Ms(3_600_000)));
         assert_eq!(ttl(br#"{"ttl": 60}"#), Some(Lifetime::Ms(60_000)));

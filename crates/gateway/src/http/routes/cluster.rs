@@ -7,8 +7,8 @@ use axum::http::header::{HeaderValue, VARY};
 use axum::http::request::Parts;
 use axum::response::Response;
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_MAX, List,
-    Options, Request,
+    Answer, CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyAnswer, KeyContent, KnownLayouts,
+    LIST_KEYS_MAX, List, Options, Request,
 };
 use quorate_report::{
     LayoutPlan, LayoutProgress, Overview, STAGED_PREFIX, StagedChange, apply_staged,
@@ -48,7 +48,23 @@ pub(crate) async fn overview(
 ) -> Result<Response, Problem> {
     let json = layout(backend, parts).await?;
     let status = status(backend, parts).await?;
-    Ok(ok_json(&Overview::new(&status, &parse(&json)?, 0)))
+    let mut overview = Overview::new(&status, &parse(&json)?, 0);
+    if overview.has_node_down()
+        && let Ok(known) = known_layouts(backend, parts).await
+    {
+        overview.check_majorities(&known);
+    }
+    Ok(ok_json(&overview))
+}
+
+async fn known_layouts(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<Box<KnownLayouts>, Problem> {
+    match backend.call(header(parts), Request::Layouts).await {
+        Answer::Layouts(known) => Ok(known),
+        other => Err(unexpected_answer(other)),
+    }
 }
 
 async fn status(backend: &RestrictedBackend, parts: &Parts) -> Result<ClusterStatus, Problem> {
@@ -63,10 +79,7 @@ pub(crate) async fn progress(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<Response, Problem> {
-    let known = match backend.call(header(parts), Request::Layouts).await {
-        Answer::Layouts(known) => known,
-        other => return Err(unexpected_answer(other)),
-    };
+    let known = known_layouts(backend, parts).await?;
     let status = status(backend, parts).await?;
     Ok(ok_json(&LayoutProgress::new(&known, &status)))
 }
@@ -74,29 +87,36 @@ pub(crate) async fn progress(
 /// The staged changes, and what they would do.
 pub(crate) async fn plan(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let staged = staged_changes(backend, parts).await?;
-    let layout = layout_of(backend, parts).await?;
     let plan = if staged.is_empty() {
         // The console asks for this again and again.
         LayoutPlan {
-            version: layout.version() + 1,
+            version: layout_of(backend, parts).await?.version() + 1,
             ..LayoutPlan::default()
         }
     } else {
+        let known = known_layouts(backend, parts).await?;
         let status = status(backend, parts).await?;
         // Computing a layout takes milliseconds, and this thread serves the whole node.
-        let computed = tokio::task::spawn_blocking(move || {
-            let apply = apply_staged(&staged, &layout)?;
-            let next = layout.next(apply.nodes).map_err(|error| {
-                format!("The staged changes do not result in a valid layout: {error}.")
-            })?;
-            Ok(LayoutPlan::new(&layout, &next, &staged, &status))
-        });
+        let computed = tokio::task::spawn_blocking(move || compute_plan(&known, &staged, &status));
         let computed: Result<LayoutPlan, String> = computed
             .await
             .unwrap_or_else(|error| resume_unwind(error.into_panic()));
         computed.map_err(|why| Problem::new(ProblemKind::Impossible, why))?
     };
     Ok(ok_json(&plan))
+}
+
+fn compute_plan(
+    known: &KnownLayouts,
+    staged: &BTreeMap<String, StagedChange>,
+    status: &ClusterStatus,
+) -> Result<LayoutPlan, String> {
+    let current = known.live.newest();
+    let apply = apply_staged(staged, current)?;
+    let next = current
+        .next_altered(apply.nodes, &apply.alterations)
+        .map_err(|error| format!("The staged changes do not result in a valid layout: {error}."))?;
+    Ok(LayoutPlan::new(known, &next, staged, status))
 }
 
 async fn staged_changes(

@@ -232,6 +232,8 @@ pub(crate) fn explanation() -> Explanation {
             up: true,
             ..ExplainedReplica::default()
         }],
+        replica_set: "default".to_owned(),
+        home: Some("eu".to_owned()),
         ..Explanation::default()
     }
 }
@@ -349,6 +351,9 @@ impl State {
                 local_conditions: false,
                 group_by: None,
                 consistency: Consistency::Eventual,
+                replica_set: "default".to_owned(),
+                replica_set_id: quorate_ring::ReplicaSetId(1),
+                home: Some("eu".to_owned()),
             }))),
             Request::Bucket(_)
             | Request::Buckets

@@ -200,7 +200,14 @@ async fn errors_name_the_wrong_parameter() {
     assert_eq!(
         typo["valid"],
         json!([
-            "r", "pr", "timeout", "sloppy", "explain", "degraded", "touch"
+            "r",
+            "pr",
+            "timeout",
+            "sloppy",
+            "explain",
+            "degraded",
+            "touch",
+            "reservation"
         ])
     );
     http.get(&format!("{KEY}?r=%zz"))

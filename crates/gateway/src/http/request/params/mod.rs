@@ -138,6 +138,8 @@ parameters! {
     Ttl, "ttl", &[Put, Change, Expire] => params.set_ttl(Some(given.value), None)?;
     TtlIfNew, "ttl_if_new", &[Put, Change] => params.set_ttl(None, Some(given.value))?;
     Touch, "touch", &[Get] => params.touch(given.ttl_ms()?);
+    Reservation, "reservation", &[Get, Put, Delete, Change] =>
+        params.options.reservation = Some(given.reservation()?);
     OnlyLater, "only_later", &[Expire] => params.only_later = given.boolean()?;
     Prefix, "prefix", &[List] => params.prefix = given.part_of_key()?;
     Start, "start", &[List] => params.start = Some(given.part_of_key()?);
@@ -283,6 +285,7 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
     if let (true, Some(Lifetime::Ms(ms))) = (params.only_later, params.lifetime) {
         params.lifetime = Some(Lifetime::MsAtLeast(ms));
     }
+    params.options.before_write = operation == Get && params.options.reservation.is_some();
     Ok(params)
 }
 
@@ -434,6 +437,14 @@ impl<'a> ParamValue<'a> {
         match self.value.parse() {
             Ok(bytes) if (1..=LIST_VALUE_BYTES_MAX as u32).contains(&bytes) => Ok(bytes),
             _ => Err(self.malformed(format!("a number of bytes up to {LIST_VALUE_BYTES_MAX}"))),
+        }
+    }
+
+    fn reservation(self) -> Result<u32, ParamError> {
+        // Generated clients use a signed integer.
+        match self.value.parse::<i32>() {
+            Ok(number) if self.is_number() => Ok(number.unsigned_abs()),
+            _ => Err(self.malformed(format!("a number up to {}", i32::MAX))),
         }
     }
 

@@ -32,6 +32,18 @@ fn an_empty_query_has_the_defaults() {
 }
 
 #[test]
+fn a_get_takes_a_reservation_and_a_put_ends_it() {
+    for (operation, before_write) in [(Operation::Get, true), (Operation::Put, false)] {
+        let options = parse(operation, Some("reservation=7")).unwrap().options;
+        assert_eq!(options.reservation, Some(7));
+        assert_eq!(options.before_write, before_write);
+    }
+    for bad in ["reservation=", "reservation=-1", "reservation=4294967296"] {
+        assert_eq!(status(Operation::Get, bad), ProblemKind::BadParameter);
+    }
+}
+
+#[test]
 fn quorums() {
     let r = |value: &str| parse(Operation::Get, Some(&format!("r={value}"))).map(|p| p.options.r);
     assert_eq!(r("quorum"), Ok(Some(Quorum::Majority)));
@@ -204,12 +216,12 @@ fn messages_name_the_parameter_and_the_valid_ones() {
     assert_eq!(
         text("timout=1s"),
         "There is no parameter 'timout' (did you mean 'timeout'?). GET has r, pr, timeout, \
-         sloppy, explain, degraded, touch."
+         sloppy, explain, degraded, touch, reservation."
     );
     assert_eq!(
         text("w=1"),
         "The parameter 'w' does not apply to GET, which has r, pr, timeout, sloppy, explain, \
-         degraded, touch."
+         degraded, touch, reservation."
     );
     assert_eq!(
         text("r=0"),

@@ -26,10 +26,16 @@ struct BucketProperties {
     /// creation.
     #[schema(required = false, max_length = 16)]
     group_by: String,
-    /// The number of replicas in each region. Fixed at creation.
+    /// The name of the replica set. The first bucket with a name creates that set. Fixed at
+    /// creation.
+    #[schema(required = false, min_length = 1, max_length = 63)]
+    replica_set: String,
+    /// The number of replicas in each region. After the creation, only `quorate replica-set alter`
+    /// changes it.
     #[schema(required = false, minimum = 1)]
     n: u8,
-    /// The regions that have replicas. Fixed at creation.
+    /// The regions that have replicas. After the creation, only `quorate replica-set alter` changes
+    /// them.
     #[schema(required = false)]
     regions: Vec<String>,
     /// The number of replicas that must answer a read.

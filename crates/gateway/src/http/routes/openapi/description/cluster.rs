@@ -26,6 +26,21 @@ struct Layout {
     nodes: Vec<LayoutNode>,
     /// For each region, the ids of the nodes that hold each partition, in the order of preference.
     replica_lists: BTreeMap<String, Vec<Vec<String>>>,
+    /// The regions that have nodes, the oldest first.
+    regions_by_age: Vec<String>,
+    /// The replication of each replica set that was altered, by the id of the set.
+    altered_sets: BTreeMap<String, Replication>,
+}
+
+/// Where the copies of a replica set are.
+#[derive(ToSchema)]
+struct Replication {
+    /// The number of copies in each region.
+    n: u8,
+    /// The regions. `null` means all regions.
+    regions: Option<Vec<String>>,
+    /// The home region, which has the write owners. `null` if no region of the set has nodes.
+    home: Option<String>,
 }
 
 /// A node in a layout.

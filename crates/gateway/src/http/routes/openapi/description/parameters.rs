@@ -210,6 +210,15 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
             "Also keep the value for at least this time from now on. This needs the role `write`, \
              and excludes `If-Match` and `Range`.",
         ),
+        Name::Reservation => (
+            of_type(Type::Integer)
+                .minimum(Some(0))
+                .maximum(Some(i32::MAX))
+                .into(),
+            "A random number, the same for a get and the conditional write after it. Other \
+             conditional writes of the key wait briefly between the two. Send it after a `412`. \
+             This needs the role `write`.",
+        ),
         Name::OnlyLater => (
             boolean(),
             "Whether to change nothing if the value would expire earlier than before.",

@@ -1,12 +1,12 @@
-//! The home region of a client whose configuration names none.
+//! The local region of a client whose configuration names none.
 
 use quorate_ring::{Layout, NodeId};
 
 use crate::config::{ClientConfig, ConfigError};
 
-/// How a client finds its home region if none is configured.
+/// How a client finds its local region if none is configured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DefaultHome {
+pub(crate) enum DefaultLocalRegion {
     /// The region with the shortest round trip.
     Nearest,
     /// The region of the first listed endpoint, also if another endpoint answers first. Consecutive
@@ -14,8 +14,8 @@ pub(crate) enum DefaultHome {
     FirstEndpoint,
 }
 
-impl DefaultHome {
-    /// The home region, or `None` for the nearest one. `reached` is the node that has answered.
+impl DefaultLocalRegion {
+    /// The local region, or `None` for the nearest one. `reached` is the node that has answered.
     ///
     /// # Errors
     /// If the configured region does not exist, because a misspelt name would go unnoticed. If
@@ -45,7 +45,7 @@ impl DefaultHome {
             if has_choice && !config.endpoints.iter().all(is_in_first) {
                 return Err(ConfigError::NoRegion { regions });
             }
-        } else if self == DefaultHome::Nearest {
+        } else if self == DefaultLocalRegion::Nearest {
             return Ok(None);
         }
         // The layout may have another address for the endpoint.

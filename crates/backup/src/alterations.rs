@@ -1,0 +1,108 @@
+//! Tests of backups whose replica sets were altered.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::memory::InMemory;
+use quorate_client::Client;
+use quorate_protocol::{ApplyLayout, BucketAction, BucketDescription};
+use quorate_ring::{Alteration, Replication};
+use quorate_testing::Cluster;
+
+use crate::{
+    CreateOptions, Error, Key, Manifest, Progress, Repository, RestoreOptions, create, restore,
+};
+
+const REGIONS: [&str; 2] = ["eu", "us"];
+
+/// Moves a replica set to these regions, and waits for the end of the change.
+async fn alter(client: &Client, name: &str, regions: &[&str]) {
+    let client = client.for_commands();
+    let known = client.layouts().await.unwrap();
+    let named = known.sets.into_iter().find(|set| set.name == name);
+    let set = named.expect("the set exists").set;
+    let to = Replication {
+        n: set.n,
+        regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
+        home: None,
+    };
+    let apply = ApplyLayout {
+        version: known.live.current.version() + 1,
+        nodes: known.live.current.nodes().to_vec(),
+        dead: BTreeSet::new(),
+        accept_loss: false,
+        level: None,
+        alterations: vec![Alteration { set, to }],
+    };
+    let version = client.apply_layout(apply).await.unwrap();
+    let ended = async {
+        while client.layouts().await.unwrap().live.current.version() < version {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
+    ended.expect("the change ends");
+}
+
+struct Backup {
+    repository: Repository,
+    manifest: Manifest,
+}
+
+impl Backup {
+    async fn of(client: &Client) -> Backup {
+        let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
+        let (options, progress) = (CreateOptions::default(), Progress::default());
+        let created = create(client, &repository, options, &progress).await;
+        Backup {
+            repository,
+            manifest: created.unwrap().manifest,
+        }
+    }
+
+    /// Restores the only bucket, and returns its properties.
+    async fn restore(&self, client: &Client) -> Result<BucketDescription, Error> {
+        let (options, progress) = (RestoreOptions::default(), Progress::default());
+        let (repository, manifest) = (&self.repository, &self.manifest);
+        let restored = restore(client, repository, manifest, &options, &progress).await?;
+        assert_eq!(restored.keys, 1);
+        Ok(client.bucket("b").manage(BucketAction::Show).await.unwrap())
+    }
+}
+
+#[tokio::test]
+async fn a_bucket_that_was_never_created_stays_in_the_regions_of_its_set() {
+    let (old, new) = (Cluster::in_regions(&REGIONS), Cluster::in_regions(&REGIONS));
+    let (old, new) = (old.client(), new.client());
+    old.bucket("b").put("k", "v").await.unwrap();
+    alter(&old, "default", &["eu"]).await;
+    let restored = Backup::of(&old).await.restore(&new).await.unwrap();
+    assert_eq!(restored.regions.unwrap(), ["eu"]);
+}
+
+#[tokio::test]
+async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
+    let (old, new) = (Cluster::in_regions(&REGIONS), Cluster::in_regions(&REGIONS));
+    let (old, new) = (old.client(), new.client());
+    let bucket = old.bucket("b").replica_set("shop").ensure().await.unwrap();
+    bucket.put("k", "v").await.unwrap();
+    let everywhere = Backup::of(&old).await;
+    alter(&old, "shop", &["eu"]).await;
+    let in_eu = Backup::of(&old).await;
+
+    let other = new.bucket("other").replica_set("shop");
+    other.ensure().await.unwrap();
+    // The regions of the backup count, even if they are the defaults of the cluster.
+    alter(&new, "default", &["eu"]).await;
+    let error = in_eu.restore(&new).await.unwrap_err().to_string();
+    assert!(error.contains("--replica-set SET"), "{error}");
+
+    alter(&new, "shop", &["eu"]).await;
+    for backup in [everywhere, in_eu] {
+        let restored = backup.restore(&new).await.unwrap();
+        assert_eq!(restored.replica_set, "shop");
+        assert_eq!(restored.regions.unwrap(), ["eu"]);
+        new.bucket("b").drop().await.unwrap();
+    }
+}
