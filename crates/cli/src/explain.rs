@@ -2,6 +2,7 @@
 
 use quorate_client::Error;
 use quorate_protocol::Explanation;
+use quorate_ring::DEFAULT_SET_NAME;
 use serde_json::{Value as Json, json};
 
 use crate::failure::Failure;
@@ -62,6 +63,12 @@ fn text(explanation: &Explanation) -> String {
             explanation.needed.join(", ")
         }
     )];
+    let set = &explanation.replica_set;
+    match &explanation.home {
+        Some(home) => lines.push(format!("replica set {set}, home region {home}")),
+        None if set != DEFAULT_SET_NAME => lines.push(format!("replica set {set}")),
+        None => {}
+    }
     let mut table = output::table(&[
         "NODE", "REGION", "STATE", "AFTER", "WHAT", "DOTS", "REMOVED",
     ]);
@@ -169,6 +176,7 @@ mod tests {
             ],
             siblings: vec!["a:1 stands: so it is".to_owned()],
             elapsed_us: 1_300,
+            replica_set: DEFAULT_SET_NAME.to_owned(),
             ..Explanation::default()
         };
         let text = text(&explanation);
@@ -192,5 +200,18 @@ mod tests {
         assert!(lines[7].starts_with("node-4 for node-2"), "{text}");
         assert!(lines[8].contains("no answer by then"), "{text}");
         assert_eq!(lines[9], "a:1 stands: so it is");
+    }
+
+    #[test]
+    fn an_explanation_names_the_replica_set_and_its_home() {
+        let text = text(&Explanation {
+            replica_set: "shop".to_owned(),
+            home: Some("eu".to_owned()),
+            ..Explanation::default()
+        });
+        assert!(
+            text.contains("\nreplica set shop, home region eu\n"),
+            "{text}"
+        );
     }
 }

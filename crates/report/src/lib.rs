@@ -5,10 +5,16 @@
 //!
 //! - [`Overview`] has the state of all nodes and regions, with health warnings.
 //! - [`LayoutPlan`] says how much data the [staged changes](StagedChange) would move.
-//! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it.
+//! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it. It also has
+//!   the [`Erasure`] of replica sets in the regions that have left them.
 
+mod alteration;
 mod concerns;
+mod erasure;
+#[cfg(test)]
+mod fixtures;
 mod machines;
+mod moves;
 mod nodes;
 mod overview;
 mod progress;
@@ -16,7 +22,10 @@ mod regions;
 mod staged;
 mod stalls;
 
+pub use alteration::{STAGED_SET_PREFIX, StagedAlteration};
+pub use erasure::{Erasure, ErasureState};
 pub use machines::{Machines, group_in_order};
+pub use moves::SetMoves;
 pub use nodes::{NodeOverview, NodeState, ReportedStatus};
 pub use overview::Overview;
 pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};

@@ -1,14 +1,16 @@
 //! Cluster status, like `nodetool status`: the topology, the state of each node, and health
 //! warnings. `quorate status` prints it, and `GET /v1/cluster` returns it.
 
-use quorate_protocol::{ClusterStatus, NodeStatus, NonMember, RegionLink};
-use quorate_ring::{Layout, NodeId, NodeSpec};
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{ClusterStatus, KnownLayouts, NodeStatus, NonMember, RegionLink};
+use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
-use crate::concerns;
 use crate::machines::Machines;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview};
+use crate::{concerns, erasure};
 
 /// The overview of a cluster, from one of its nodes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -41,8 +43,8 @@ impl Overview {
     /// seconds since the Unix epoch. Pass 0 if the caller has no clock or is one of the nodes.
     #[must_use]
     pub fn new(status: &ClusterStatus, layout: &Layout, now_s: u64) -> Overview {
-        let load = layout.load();
-        let replicas: u64 = load.values().map(|load| u64::from(load.replicas)).sum();
+        let load = replicas_by_node(layout);
+        let replicas: u32 = load.values().sum();
         let links = regions::links(status);
         let here = layout.node_by_name(&status.node);
         let here = here.map_or("", |spec| spec.region.as_str());
@@ -60,7 +62,7 @@ impl Overview {
                     .nodes
                     .iter()
                     .find(|reported| reported.id == spec.id.0);
-                let own = load.get(&spec.id).map_or(0, |load| load.replicas);
+                let own = load.get(&spec.id).copied().unwrap_or(0);
                 NodeOverview {
                     id: spec.id,
                     name: spec.name.clone(),
@@ -79,7 +81,7 @@ impl Overview {
                         Some(_) => NodeState::NotReady,
                     },
                     reason: reported.and_then(|reported| reported.not_ready.clone()),
-                    share: f64::from(own) / replicas.max(1) as f64,
+                    share: f64::from(own) / f64::from(replicas.max(1)),
                     reported: reported.map(ReportedStatus::of),
                 }
             })
@@ -106,6 +108,7 @@ impl Overview {
             notes: non_member_notes(status, layout)
                 .into_iter()
                 .chain(layout_change_note(status, layout))
+                .chain(erasure::notes(status, layout))
                 .chain(catching_up)
                 .chain(last_backup)
                 .chain(refusals)
@@ -116,6 +119,34 @@ impl Overview {
             non_members: status.non_members.clone(),
         }
     }
+
+    /// Whether a node is down. Only then can [`Overview::check_majorities`] find a problem.
+    #[must_use]
+    pub fn has_node_down(&self) -> bool {
+        self.nodes.iter().any(|node| node.state == NodeState::Down)
+    }
+
+    /// Adds a concern for each linearizable replica set with partitions that lack a majority.
+    pub fn check_majorities(&mut self, known: &KnownLayouts) {
+        let down = self.nodes.iter().filter(|n| n.state == NodeState::Down);
+        let down: BTreeSet<NodeId> = down.map(|node| node.id).collect();
+        let concerns = concerns::buckets::without_majority(known, &down, &self.answered_by);
+        self.concerns.extend(concerns);
+    }
+}
+
+/// The number of replicas on each node. It leaves out the ends of lists that have grown, because
+/// only the altered replica sets use these.
+fn replicas_by_node(layout: &Layout) -> BTreeMap<NodeId, u32> {
+    let (mut counts, n) = (BTreeMap::new(), usize::from(layout.replicas()));
+    for region in layout.regions() {
+        for partition in (0..layout.partitions()).map(Partition) {
+            for node in layout.replicas_of(partition, region).take(n) {
+                *counts.entry(node).or_insert(0) += 1;
+            }
+        }
+    }
+    counts
 }
 
 /// Whether the answering node cannot reach a node, but another node monitors and reaches it.

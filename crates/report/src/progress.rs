@@ -7,10 +7,15 @@ use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::erasure::Erasure;
+use crate::machines::Machines;
 use crate::stalls::stall_of;
 
 /// A description names at most this many nodes.
 const NAMED_MAX: usize = 3;
+/// A change gets no estimate of the time left before this age. Few partitions complete in the first
+/// seconds, so an earlier estimate can be many times too long.
+const ESTIMATE_AFTER_S: u64 = 30;
 
 /// The stage of a layout change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -75,10 +80,12 @@ pub struct LayoutProgress {
     /// The number of partitions that nodes no longer hold, but still have to delete.
     pub to_drop: u64,
     /// The estimated number of seconds until bootstrap is complete, at the average speed so far.
-    /// Absent if no partition is complete yet, or if bootstrap is paused or done.
+    /// Absent in the first 30 s, if no partition is complete, or if bootstrap is paused or done.
     pub seconds_left: Option<u64>,
     /// The nodes of all live layouts.
     pub nodes: Vec<NodeProgress>,
+    /// The regions that have left a replica set. Empty until the previous layouts have retired.
+    pub erasures: Vec<Erasure>,
 }
 
 /// The progress of one node.
@@ -149,7 +156,7 @@ impl LayoutProgress {
                     hints: told.map(|told| told.hints.iter().map(|h| h.count).sum()),
                     bootstrapped: next.is_none_or(|c| c.bootstrapped.contains(&id)),
                     handed_over: next.is_none_or(|c| c.handed_over.contains(&id)),
-                    stall: stall_of(id, live, status),
+                    stall: stall_of(id, known, status),
                 }
             })
             .collect();
@@ -161,11 +168,14 @@ impl LayoutProgress {
         );
         let is_complete = next.is_some_and(LayoutChange::is_complete);
         let is_bootstrapping = next.is_some() && !is_complete && !live.throttle.is_paused();
-        let seconds_left = since_latest(known, status).filter(|_| is_bootstrapping && done > 0);
+        let took = since_latest(known, status).filter(|took| *took >= ESTIMATE_AFTER_S);
+        let took = took.filter(|_| is_bootstrapping && done > 0);
+        let erasures = Erasure::all(known, status);
+        let is_erasing = erasures.iter().any(Erasure::is_under_way);
         LayoutProgress {
             version: newest.version(),
             stage: match (next, is_complete, to_drop) {
-                (None, _, 0) => LayoutStage::Done,
+                (None, _, 0) if !is_erasing => LayoutStage::Done,
                 (None, ..) => LayoutStage::Dropping,
                 (Some(_), true, _) => LayoutStage::Retiring,
                 (Some(_), false, _) => LayoutStage::Bootstrapping,
@@ -175,9 +185,18 @@ impl LayoutProgress {
             bootstrap_partitions: partitions,
             bootstrap_partitions_done: done,
             to_drop,
-            seconds_left: seconds_left.map(|took| took * partitions.saturating_sub(done) / done),
+            seconds_left: took.map(|took| took * partitions.saturating_sub(done) / done),
             nodes,
+            erasures,
         }
+    }
+
+    /// A line for each of the [`erasures`](LayoutProgress::erasures).
+    #[must_use]
+    pub fn describe_erasures(&self) -> Vec<String> {
+        let machines = Machines::new(self.nodes.iter().map(|n| (&*n.name, &*n.machine)));
+        let erasures = self.erasures.iter();
+        erasures.map(|one| one.describe(&machines)).collect()
     }
 
     /// The names of the nodes that the change waits for and that do not answer.
@@ -248,6 +267,9 @@ impl LayoutProgress {
                      previous layout retires once all are{waits}",
                     all.count()
                 )
+            }
+            LayoutStage::Dropping if self.to_drop == 0 => {
+                "done; nodes still erase a replica set that their region has left".to_owned()
             }
             LayoutStage::Dropping => format!(
                 "done; nodes still have to delete {} partitions that moved to other nodes{waits}",

@@ -2,15 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ApplyLayout, ClusterStatus, NodeStatus};
-use quorate_ring::{Layout, Load, NodeId, NodeSpec, Partition};
+use quorate_protocol::{ApplyLayout, BootstrapRates, ClusterStatus, KnownLayouts};
+use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
+use crate::alteration::StagedAlteration;
+use crate::moves::{Copies, SetMoves, partitions_of};
+
 /// The keys of staged changes in the [cluster's own bucket](quorate_protocol::CLUSTER_BUCKET) begin
-/// with this. The name of the node follows.
+/// with this. The name of the node follows, or
+/// [`STAGED_SET_PREFIX`](crate::STAGED_SET_PREFIX) and the name of a replica set.
 pub const STAGED_PREFIX: &str = "staged/";
 
-/// A staged change of one node.
+/// A staged change of one node or one replica set.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "lowercase")]
 pub enum StagedChange {
@@ -36,11 +40,13 @@ pub enum StagedChange {
         #[serde(default)]
         machine: Option<String>,
     },
+    /// The replica set gets another replication.
+    Alter(StagedAlteration),
 }
 
 impl StagedChange {
-    /// Combines this change with the one that is staged for the same node. If both change settings,
-    /// the result has the settings of both. Otherwise this change replaces the staged one.
+    /// Combines this change with the one that is staged for the same node or set. If both change
+    /// settings, the result has the settings of both. Otherwise this one replaces the staged one.
     #[must_use]
     pub fn combine_with(self, before: Option<&StagedChange>) -> StagedChange {
         match (self, before) {
@@ -63,6 +69,9 @@ impl StagedChange {
                 zone: zone.or(old_zone.clone()),
                 machine: machine.or(old_machine.clone()),
             },
+            (StagedChange::Alter(new), Some(StagedChange::Alter(old))) if new.set == old.set => {
+                StagedChange::Alter(new.combine_with(old))
+            }
             (change, _) => change,
         }
     }
@@ -89,6 +98,7 @@ impl StagedChange {
                     None => String::new(),
                 }
             ),
+            StagedChange::Alter(alteration) => alteration.describe(),
             StagedChange::Leave { dead: false } => "leaves".to_owned(),
             StagedChange::Leave { dead: true } => "leaves, and is gone for good".to_owned(),
             StagedChange::Set {
@@ -121,10 +131,11 @@ pub fn apply_staged(
     for spec in current.nodes() {
         nodes.insert(spec.id, spec.clone());
     }
-    let mut dead = BTreeSet::new();
+    let (mut dead, mut alterations) = (BTreeSet::new(), Vec::new());
     for (name, change) in changes {
         let known = current.node_by_name(name).map(|spec| spec.id);
         match (change, known) {
+            (StagedChange::Alter(staged), _) => alterations.push(staged.complete(current)),
             // The node has already left. An earlier `apply` could not remove this change from
             // the staged ones, so ignore it.
             (StagedChange::Leave { .. }, None) => {}
@@ -168,6 +179,7 @@ pub fn apply_staged(
         dead,
         accept_loss: false,
         level: None,
+        alterations,
     })
 }
 
@@ -184,7 +196,8 @@ fn invalid_change(name: &str, what: &str) -> String {
 pub struct LayoutPlan {
     /// The version of the next layout.
     pub version: u64,
-    /// The staged changes in words, by the names of the nodes. Empty if nothing is staged.
+    /// The staged changes in words, by the name of the node, or by `replica set NAME`. Empty if
+    /// nothing is staged.
     pub changes: BTreeMap<String, String>,
     /// The effect on each node of the current and the next layout.
     pub nodes: Vec<PlannedNode>,
@@ -197,7 +210,7 @@ pub struct LayoutPlan {
 }
 
 /// What a layout change does to one node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedNode {
     /// Its name.
@@ -214,54 +227,57 @@ pub struct PlannedNode {
     pub partitions: u32,
     /// The number of partitions that it will hold.
     pub partitions_then: u32,
-    /// How many partitions it has to copy.
+    /// How many partitions it will hold that it now holds for no replica set.
     pub gains: u32,
-    /// How many partitions it will no longer hold.
+    /// How many partitions it will no longer hold for any replica set.
     pub loses: u32,
     /// The approximate size of what it has to copy, in bytes.
     pub bytes_gained: u64,
 }
 
 impl LayoutPlan {
-    /// Compares the current layout with the next one, which results from the staged changes.
+    /// Compares the latest layout with the next one, which results from the staged changes.
     #[must_use]
     pub fn new(
-        current: &Layout,
+        known: &KnownLayouts,
         next: &Layout,
         staged: &BTreeMap<String, StagedChange>,
         status: &ClusterStatus,
     ) -> LayoutPlan {
-        let (before, after) = (current.load(), next.load());
-        // Estimates the size of one copy of a partition from the disk usage of the nodes that
-        // answered.
-        let bytes: u64 = status.nodes.iter().map(|told| told.disk_bytes).sum();
-        let told = status.nodes.iter().map(|told| NodeId(told.id));
-        let replicas: u64 = told
-            .filter_map(|id| before.get(&id))
-            .map(|load| u64::from(load.replicas))
-            .sum();
-        let each = bytes / replicas.max(1);
-        let (mut nodes, mut seconds) = (Vec::new(), 0);
-        let ids: BTreeSet<NodeId> = before.keys().chain(after.keys()).copied().collect();
-        for id in ids {
-            let holds = |layout: &Layout, partition: Partition| {
-                let mut regions = layout.regions();
-                regions.any(|region| layout.replicas_of(partition, region).any(|n| n == id))
+        let current = known.live.newest();
+        // The cluster's own bucket is tiny, and every region has it.
+        let sets = known.sets.iter().map(|named| &named.set);
+        let sets = Vec::from_iter(sets.filter(|set| !set.is_of_cluster()));
+        let moves = sets.iter();
+        let moves = Vec::from_iter(moves.map(|set| SetMoves::new(set, &known.live, next, status)));
+        let (mut nodes, mut seconds, mut partitions_moved) = (Vec::new(), 0, 0);
+        let count =
+            |partitions: &BTreeSet<Partition>| u32::try_from(partitions.len()).unwrap_or(u32::MAX);
+        let all = current.nodes().iter().chain(next.nodes());
+        let specs: BTreeMap<NodeId, &NodeSpec> = all.map(|spec| (spec.id, spec)).collect();
+        for (id, spec) in specs {
+            // A partition counts once, even if the node holds it for several sets.
+            let of_all_sets = |which: fn(&SetMoves) -> &Copies| -> BTreeSet<Partition> {
+                let partitions = moves.iter().flat_map(|one| partitions_of(which(one), id));
+                partitions.collect()
             };
-            let (mut gains, mut loses) = (0, 0);
-            for partition in (0..current.partitions()).map(Partition) {
-                match (holds(current, partition), holds(next, partition)) {
-                    (false, true) => gains += 1,
-                    (true, false) => loses += 1,
-                    _ => {}
+            let before = of_all_sets(|one| &one.before);
+            let after = of_all_sets(|one| &one.after);
+            partitions_moved += count(&of_all_sets(|one| &one.gained));
+            // A set that has no copies in the node's region yet comes from other regions.
+            let (mut bytes_within, mut bytes_between) = (0, 0);
+            for (set, one) in sets.iter().zip(&moves) {
+                let region = &spec.region;
+                if current.machines(region) > 0 && current.replication(set).covers(region) {
+                    bytes_within += one.bytes_gained_by(id);
+                } else {
+                    bytes_between += one.bytes_gained_by(id);
                 }
             }
-            let spec = next.node(id).or(current.node(id)).expect("one has it");
-            let replicas =
-                |load: &BTreeMap<NodeId, Load>| load.get(&id).map_or(0, |load| load.replicas);
-            let bytes_gained = u64::from(gains) * each;
-            if let Some(rate) = bootstrap_rate(spec, current, status) {
-                seconds = bytes_gained.div_ceil(rate.max(1)).max(seconds);
+            if let Some(rates) = bootstrap_rates(id, status) {
+                let within = u64::div_ceil(bytes_within, rates.within_region.max(1));
+                let between = u64::div_ceil(bytes_between, rates.between_regions.max(1));
+                seconds = u64::max(seconds, within + between);
             }
             nodes.push(PlannedNode {
                 name: spec.name.clone(),
@@ -269,11 +285,11 @@ impl LayoutPlan {
                 region: spec.region.clone(),
                 zone: spec.zone.clone(),
                 weight: next.node(id).map_or(0, |spec| spec.weight),
-                partitions: replicas(&before),
-                partitions_then: replicas(&after),
-                gains,
-                loses,
-                bytes_gained,
+                partitions: count(&before),
+                partitions_then: count(&after),
+                gains: count(&(&after - &before)),
+                loses: count(&(&before - &after)),
+                bytes_gained: bytes_within + bytes_between,
             });
         }
         LayoutPlan {
@@ -282,7 +298,7 @@ impl LayoutPlan {
                 .iter()
                 .map(|(name, change)| (name.clone(), change.describe()))
                 .collect(),
-            partitions_moved: nodes.iter().map(|node| node.gains).sum(),
+            partitions_moved,
             bytes_moved: nodes.iter().map(|node| node.bytes_gained).sum(),
             seconds,
             nodes,
@@ -290,67 +306,75 @@ impl LayoutPlan {
     }
 }
 
-/// The rate at which a node of the next layout copies its data, in bytes per second. A node that
-/// joins has no status yet, so it gets the highest rate of the others. `None` if no node has
-/// reported a rate.
-fn bootstrap_rate(node: &NodeSpec, current: &Layout, status: &ClusterStatus) -> Option<u64> {
-    let is_new_region = current.regions().all(|region| region != node.region);
-    let rate = |told: &NodeStatus| {
-        let rates = told.bootstrap_rates?;
-        Some(if is_new_region {
-            rates.between_regions
-        } else {
-            rates.within_region
-        })
-    };
-    let own = status.nodes.iter().find(|told| told.id == node.id.0);
-    own.and_then(rate)
-        .or_else(|| status.nodes.iter().filter_map(rate).max())
+/// The rates at which a node of the next layout copies its data. A node that joins has no status
+/// yet, so it gets the highest rates of the others. `None` if no node has reported its rates.
+fn bootstrap_rates(node: NodeId, status: &ClusterStatus) -> Option<BootstrapRates> {
+    let own = status.nodes.iter().find(|told| told.id == node.0);
+    let all = status.nodes.iter().filter_map(|told| told.bootstrap_rates);
+    let highest = all.reduce(|one, other| BootstrapRates {
+        within_region: one.within_region.max(other.within_region),
+        between_regions: one.between_regions.max(other.between_regions),
+    });
+    own.and_then(|told| told.bootstrap_rates).or(highest)
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::BootstrapRates;
-    use quorate_ring::{ClusterId, LayoutSpec};
+    use quorate_protocol::SetStatus;
 
     use super::*;
+    use crate::fixtures::{alteration, default_set, first, known, nodes, status};
 
-    fn node(id: u64, region: &str) -> NodeSpec {
-        NodeSpec {
-            id: NodeId(id),
-            name: format!("node-{id}"),
-            region: region.to_owned(),
-            zone: format!("zone-{id}"),
-            weight: 1,
-            quic: format!("node-{id}:1"),
-            http: format!("node-{id}:2"),
-            machine: None,
+    /// The plan if each node stores 600 MiB of the set `default`.
+    fn plan(current: &Layout, next: &Layout) -> LayoutPlan {
+        let mut status = status(current);
+        for told in &mut status.nodes {
+            told.sets = vec![SetStatus {
+                set: default_set().id(),
+                bytes: 600 << 20,
+                erasure: None,
+            }];
+            told.bootstrap_rates = Some(BootstrapRates {
+                within_region: 300 << 20,
+                between_regions: 6 << 20,
+            });
         }
+        LayoutPlan::new(&known(&[current]), next, &BTreeMap::new(), &status)
     }
 
     #[test]
     fn the_duration_follows_from_the_rates_that_the_nodes_report() {
-        let spec = LayoutSpec::new(1, vec![node(1, "eu")]);
-        let current = Layout::first(ClusterId(1), spec).expect("a sound layout");
-        let status = ClusterStatus {
-            node: "node-1".to_owned(),
-            nodes: vec![NodeStatus {
-                id: 1,
-                disk_bytes: 600 << 20,
-                bootstrap_rates: Some(BootstrapRates {
-                    within_region: 300 << 20,
-                    between_regions: 6 << 20,
-                }),
-                ..NodeStatus::default()
-            }],
-            silent: Vec::new(),
-            non_members: Vec::new(),
-        };
+        let current = first(&["eu"]);
         for (region, seconds) in [("eu", 2), ("us", 100)] {
-            let next = current.next(vec![node(1, "eu"), node(2, region)]);
-            let next = next.expect("a sound layout");
-            let plan = LayoutPlan::new(&current, &next, &BTreeMap::new(), &status);
+            let plan = plan(&current, &current.next(nodes(&["eu", region])).unwrap());
             assert_eq!((plan.bytes_moved, plan.seconds), (600 << 20, seconds));
         }
+    }
+
+    #[test]
+    fn a_region_without_copies_gets_no_data() {
+        let current = first(&["eu"]);
+        let next = current.next_altered(nodes(&["eu", "us"]), &[alteration(3, "eu")]);
+        let plan = plan(&current, &next.unwrap());
+        assert_eq!((plan.partitions_moved, plan.bytes_moved), (0, 0));
+        assert_eq!(plan.nodes[1].partitions_then, 0);
+    }
+
+    #[test]
+    fn a_change_of_n_alone_moves_data() {
+        let three = first(&["eu"; 5]);
+        let alter = |layout: &Layout, n| {
+            let next = layout.next_altered(nodes(&["eu"; 5]), &[alteration(n, "eu")]);
+            next.unwrap()
+        };
+        let partitions = u32::from(three.partitions());
+        let more = plan(&three, &alter(&three, 5));
+        assert_eq!(more.partitions_moved, 2 * partitions);
+        // Three copies have 3000 MiB, and each node rounds down.
+        assert!(more.bytes_moved.abs_diff(2000 << 20) < 5);
+        // The lists of the layout keep their length here.
+        let fewer = plan(&three, &alter(&three, 1));
+        let lost: u32 = fewer.nodes.iter().map(|node| node.loses).sum();
+        assert_eq!((fewer.partitions_moved, lost), (0, 2 * partitions));
     }
 }

@@ -1,12 +1,13 @@
 //! Finds out from the status of the nodes why a layout change stalls.
 
 use quorate_protocol::{
-    ClusterStatus, LayoutChange, LiveLayouts, NodeStatus, last_region_text, reserve_floor,
+    ClusterStatus, KnownLayouts, LayoutChange, NodeStatus, last_region_text, reserve_floor,
 };
-use quorate_ring::{Layout, NodeId, Partition};
+use quorate_ring::{Layout, NodeId, Partition, ReplicaSet};
 
 /// Why a node holds up the layout change, as words that follow its name.
-pub(crate) fn stall_of(id: NodeId, live: &LiveLayouts, status: &ClusterStatus) -> Option<String> {
+pub(crate) fn stall_of(id: NodeId, known: &KnownLayouts, status: &ClusterStatus) -> Option<String> {
+    let live = &known.live;
     let told = status.nodes.iter().find(|told| told.id == id.0);
     let not_ready = |told: &NodeStatus| Some(format!("is not ready: {}", told.not_ready.as_ref()?));
     if live.changes.is_empty() {
@@ -45,12 +46,12 @@ pub(crate) fn stall_of(id: NodeId, live: &LiveLayouts, status: &ClusterStatus) -
     if let Some(other) = told.unreachable.iter().find(answers) {
         return Some(format!("cannot reach {other}"));
     }
-    not_ready(told).or_else(|| stall_of_ready(told, live))
+    not_ready(told).or_else(|| stall_of_ready(told, known))
 }
 
-fn stall_of_ready(told: &NodeStatus, live: &LiveLayouts) -> Option<String> {
+fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<String> {
     let work = &told.maintenance;
-    let is_fenced = told.layout_version >= live.newest().version();
+    let is_fenced = told.layout_version >= known.live.newest().version();
     let mut unhealthy = told.unhealthy.iter();
     Some(
         if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == told.id) {
@@ -59,7 +60,7 @@ fn stall_of_ready(told: &NodeStatus, live: &LiveLayouts) -> Option<String> {
             "is still deleting the partitions that an earlier change took from it".to_owned()
         } else if !is_fenced {
             "has not stored the new layout yet".to_owned()
-        } else if lacks_room(told, live) {
+        } else if lacks_room(told, known) {
             "has no disk space for the data that it lacks (make room, or let it leave)".to_owned()
         } else if work.corrupt_keys > 0 {
             "has corrupt records that are not repaired yet".to_owned()
@@ -74,8 +75,8 @@ fn stall_of_ready(told: &NodeStatus, live: &LiveLayouts) -> Option<String> {
 }
 
 /// Whether a node refuses data that the change may still have to give it.
-fn lacks_room(told: &NodeStatus, live: &LiveLayouts) -> bool {
-    let (id, work) = (NodeId(told.id), &told.maintenance);
+fn lacks_room(told: &NodeStatus, known: &KnownLayouts) -> bool {
+    let (id, work, live) = (NodeId(told.id), &told.maintenance, &known.live);
     let (free, reserve) = (told.disk_free_bytes, told.disk_reserve_bytes);
     if free >= reserve || live.newest().node(id).is_none() {
         return false;
@@ -84,11 +85,11 @@ fn lacks_room(told: &NodeStatus, live: &LiveLayouts) -> bool {
     if live.change().is_some_and(LayoutChange::is_complete) {
         return is_at_floor;
     }
-    let holds = |layout: &Layout, partition| {
-        let spec = layout.node(id);
-        spec.is_some_and(|spec| layout.replicas_of(partition, &spec.region).any(|n| n == id))
+    let gains = |set: &ReplicaSet| {
+        let holds = |layout: &Layout, partition| layout.primaries(partition, set).contains(&id);
+        let mut partitions = (0..live.current.partitions()).map(Partition);
+        partitions.any(|p| holds(live.newest(), p) && !holds(&live.current, p))
     };
-    let mut partitions = (0..live.current.partitions()).map(Partition);
-    let gains = partitions.any(|p| holds(live.newest(), p) && !holds(&live.current, p));
-    work.bootstrap_partitions_done < work.bootstrap_partitions && (is_at_floor || gains)
+    work.bootstrap_partitions_done < work.bootstrap_partitions
+        && (is_at_floor || known.sets.iter().any(|named| gains(&named.set)))
 }

@@ -1,15 +1,16 @@
 //! `quorate bucket`
 
 use clap::{Args, Subcommand};
-use quorate_client::Error;
 use quorate_client::internal::refusal;
+use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
     Refusal, ttl_text,
 };
-use quorate_ring::{Layout, Partition, ReplicaSet};
+use quorate_ring::{Layout, Replication, is_given_set_name};
 use serde_json::json;
 
+use super::replica_set::description::{RegionCopies, regions_text};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -21,9 +22,9 @@ const NEEDS_ALL_NODES: &str =
 /// Buckets and their properties
 ///
 /// A bucket exists as soon as something is put into it, with the cluster's defaults. Creating one
-/// sets properties of its own. kind, consistency, group-by, n and regions are fixed when the bucket
-/// is created. The others can be changed at any time. A request can override r, w, pr, pw, dw,
-/// sloppy and ttl.
+/// sets properties of its own. kind, consistency, group-by and replica-set are fixed when the
+/// bucket is created. `quorate replica-set alter` changes n and regions for all buckets of a set.
+/// The others can be changed at any time. A request can override r, w, pr, pw, dw, sloppy and ttl.
 #[derive(Args)]
 pub(crate) struct Bucket {
     #[command(subcommand)]
@@ -35,6 +36,7 @@ enum Action {
     /// Create a bucket with its own properties
     Create(Change),
     /// Show a bucket's properties
+    #[command(alias = "describe")]
     Show(Show),
     /// Change properties of a bucket that was created
     Update(Change),
@@ -94,8 +96,8 @@ struct PropertyArgs {
     #[arg(long)]
     kind: Option<String>,
 
-    /// eventual: always writable; or linearizable: no siblings and no stale reads, and requests
-    /// fail without a majority of the copies [default: eventual]
+    /// eventual: stays writable while nodes fail; or linearizable: no siblings and no stale reads,
+    /// and requests fail without a majority of the copies [default: eventual]
     #[arg(long)]
     consistency: Option<String>,
 
@@ -104,12 +106,18 @@ struct PropertyArgs {
     #[arg(long, alias = "group_by")]
     group_by: Option<String>,
 
-    /// Copies in each region [default: the cluster's, 3]
+    /// The replica set: its buckets have the same n and regions, and change them together. The
+    /// first bucket with a new name creates the set [default: the one without a given name that
+    /// has the same n, regions and consistency]
+    #[arg(long, alias = "replica_set", value_name = "NAME")]
+    replica_set: Option<String>,
+
+    /// Copies in each region [default: as in the replica set, or else in the set `default`]
     #[arg(long)]
     n: Option<String>,
 
-    /// The regions that hold copies, separated by commas [default: all; for a linearizable bucket,
-    /// the region of the node that creates it]
+    /// The regions that hold copies, separated by commas [default: as for --n; for a new
+    /// linearizable set, the region of the node that creates it]
     #[arg(long)]
     regions: Option<String>,
 
@@ -158,6 +166,7 @@ impl PropertyArgs {
                 "kind" => &self.kind,
                 "consistency" => &self.consistency,
                 "group_by" => &self.group_by,
+                "replica_set" => &self.replica_set,
                 "n" => &self.n,
                 "regions" => &self.regions,
                 "r" => &self.r,
@@ -195,9 +204,7 @@ impl Bucket {
                         }
                         _ => Failure::new(error),
                     })?;
-                    let layout = client.layout();
-                    let copies = copies_warning(&created, &layout);
-                    for warning in copies.into_iter().chain(quorum_warning(&created, &layout)) {
+                    for warning in linearizable_warnings(&created, &client.layout()) {
                         output::remark(&warning);
                     }
                     Ok(created)
@@ -230,10 +237,9 @@ impl Bucket {
             Action::List(List { cluster }) => {
                 let buckets = runtime::block_on(async {
                     let client = cluster.connect().await?;
-                    client.buckets().await.map_err(Failure::new)
+                    all_buckets(&client).await
                 })?;
-                let buckets = buckets.into_iter().map(BucketDescription::from);
-                list(&buckets.collect::<Vec<_>>(), format)
+                list(&buckets, format)
             }
             Action::Delete(delete) => delete.run(format),
         }
@@ -260,39 +266,34 @@ impl Delete {
     }
 }
 
-/// A warning if a linearizable bucket does not survive the loss of a node, unless there is only
-/// one.
-fn copies_warning(bucket: &BucketDescription, layout: &Layout) -> Option<String> {
-    if !bucket.consistency.is_linearizable() || layout.nodes().len() < 2 {
-        return None;
-    }
-    let set = ReplicaSet::new(bucket.n, bucket.regions.clone()).ok()?;
-    let copies = layout.preference(Partition(0), &set).primaries.len();
-    let warning = "warning: one stopped node makes keys of the bucket unavailable, because it has \
-                   fewer than 3 copies";
-    (copies < 3).then(|| warning.to_owned())
+/// The buckets that were created or written to.
+pub(crate) async fn all_buckets(client: &Client) -> Result<Vec<BucketDescription>, Failure> {
+    let buckets = client.buckets().await.map_err(Failure::new)?;
+    Ok(buckets.into_iter().map(BucketDescription::from).collect())
 }
 
-/// A warning if a linearizable bucket has several regions, but does not survive the loss of each.
-fn quorum_warning(bucket: &BucketDescription, layout: &Layout) -> Option<String> {
-    let regions = bucket.regions.as_ref()?;
-    if !bucket.consistency.is_linearizable() || regions.len() < 2 {
-        return None;
+/// Warnings if a linearizable bucket does not survive the loss of one of several nodes, or of one
+/// of its several regions.
+fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !bucket.consistency.is_linearizable() || layout.nodes().len() < 2 {
+        return warnings;
     }
-    let set = ReplicaSet::new(bucket.n, Some(regions.clone())).ok()?;
-    let primaries = layout.preference(Partition(0), &set).primaries;
-    let is_needed = |region: &&String| {
-        let nodes = primaries.iter().filter_map(|id| layout.node(*id));
-        2 * nodes.filter(|node| node.region == **region).count() >= primaries.len()
+    let replication = Replication {
+        n: bucket.n,
+        regions: bucket.regions.clone(),
+        home: None,
     };
-    let needed: Vec<String> = regions.iter().filter(is_needed).cloned().collect();
-    (!needed.is_empty()).then(|| {
-        format!(
-            "warning: the bucket is unavailable without region {}, because that has half or more \
-             of its copies. To survive the loss of any region, use three regions or more",
-            needed.join(" or ")
-        )
-    })
+    let copies = RegionCopies::new(&replication, layout);
+    if copies.total() < 3 {
+        let warning = "warning: one stopped node makes keys of the bucket unavailable, because it \
+                       has fewer than 3 copies";
+        warnings.push(warning.to_owned());
+    }
+    if let Some(text) = copies.needed_regions_text() {
+        warnings.push(format!("warning: the bucket is unavailable {text}"));
+    }
+    warnings
 }
 
 fn not_found(error: Error) -> Failure {
@@ -310,6 +311,14 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     for (name, text) in bucket.properties() {
         table.add_row([name, &text]);
     }
+    // The properties have only a name that a client has given.
+    if !is_given_set_name(&bucket.replica_set) {
+        table.add_row(["replica_set", bucket.replica_set.as_str()]);
+    }
+    if bucket.regions.is_none() {
+        table.add_row(["regions", "all"]);
+    }
+    table.add_row(["home", bucket.home.as_deref().unwrap_or("-")]);
     output::lines(&table.trim_fmt())?;
     if !bucket.created {
         output::remark("this bucket was not created explicitly: these are the cluster's defaults");
@@ -327,8 +336,10 @@ fn list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
         "KIND",
         "CONSISTENCY",
         "GROUP_BY",
+        "REPLICA_SET",
         "N",
         "REGIONS",
+        "HOME",
         "R",
         "W",
         "PR",
@@ -345,11 +356,10 @@ fn list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
             bucket.kind.to_string(),
             bucket.consistency.to_string(),
             bucket.group_by.clone().unwrap_or_else(|| "none".to_owned()),
+            bucket.replica_set.clone(),
             bucket.n.to_string(),
-            bucket
-                .regions
-                .as_ref()
-                .map_or("all".to_owned(), |r| r.join(",")),
+            regions_text(bucket.regions.as_deref()),
+            bucket.home.clone().unwrap_or_else(|| "-".to_owned()),
             bucket.r.to_string(),
             bucket.w.to_string(),
             bucket.pr.to_string(),

@@ -174,7 +174,7 @@ impl Export {
         counts: &mut Counts,
     ) -> Result<(), Interruption> {
         let name = &bucket.name;
-        if bucket.created {
+        if bucket.has_own_properties() {
             let properties = Entry {
                 bucket: name.clone(),
                 key: String::new(),

@@ -25,7 +25,9 @@ use crate::tree::{Root, Skip};
 /// has "bucket" and "key". A plain value has "value" or "value_base64", and optionally
 /// "content_type", "meta" and "expires". Several values are a list "siblings". A counter, set or
 /// map has "type" and "value". A line with "bucket" and "properties" creates the bucket if it does
-/// not exist. Expired values are skipped and counted.
+/// not exist. An existing bucket keeps its properties and its replica set. So to move a bucket to
+/// another set, create a new bucket there, and give it as --bucket. Expired values are skipped and
+/// counted.
 ///
 /// Each key is read before it is written. If it already has exactly the content of its line, it is
 /// left alone. Otherwise its content is replaced by that of the line. So if an import was

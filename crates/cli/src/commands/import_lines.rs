@@ -310,12 +310,14 @@ async fn store(
                         let remedy = missing_regions_remedy(&entry.bucket, &properties);
                         break LineOutcome::Failed(format!("{error}. {remedy}."));
                     }
-                    // This line must not be skipped, because the keys would go to all regions, or
-                    // to an eventually consistent bucket.
+                    // This line must not be skipped, because the keys would go to other regions, to
+                    // another replica set, or to an eventually consistent bucket.
                     Err(error)
                         if !error.is_retryable()
                             && properties.iter().any(|(name, text)| {
-                                name == "regions" || (name == "consistency" && text != "eventual")
+                                name == "regions"
+                                    || name == "replica_set"
+                                    || (name == "consistency" && text != "eventual")
                             }) =>
                     {
                         break LineOutcome::Failed(error.to_string());

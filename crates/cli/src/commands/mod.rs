@@ -26,6 +26,7 @@ pub(crate) mod prepare;
 pub(crate) mod put;
 pub(crate) mod ready;
 pub(crate) mod repair;
+pub(crate) mod replica_set;
 pub(crate) mod server;
 pub(crate) mod sim;
 pub(crate) mod status;

@@ -55,7 +55,13 @@ impl Status {
             let status = client.status().await.map_err(Failure::new)?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH);
             let now_s = now.map_or(0, |since| since.as_secs());
-            Ok(Overview::new(&status, &client.layout(), now_s))
+            let mut overview = Overview::new(&status, &client.layout(), now_s);
+            if overview.has_node_down()
+                && let Ok(known) = client.layouts().await
+            {
+                overview.check_majorities(&known);
+            }
+            Ok(overview)
         })?;
         match format {
             Format::Json => output::json(&overview)?,

@@ -38,7 +38,7 @@ pub(crate) struct Apply {
     #[command(flatten)]
     direct: DirectChanges,
 
-    /// Wait until the change is done, and show its progress
+    /// Wait until the change is done, as `progress --follow` does
     #[arg(long)]
     follow: bool,
 
@@ -77,9 +77,8 @@ impl Apply {
             }
             let version = client.apply_layout(apply).await.map_err(Failure::new)?;
             if format == Format::Table {
-                for line in &planned.summary {
-                    output::line(line)?;
-                }
+                planned.show_changes()?;
+                output::concerns(&planned.set_concerns)?;
                 output::line(&format!("Layout version {version} is chosen."))?;
             }
             if let Err(failure) = staged.remove_applied(&client).await {

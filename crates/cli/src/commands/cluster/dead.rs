@@ -8,6 +8,7 @@ use quorate_ring::NodeId;
 use serde_json::json;
 
 use super::machines::{live_nodes, named_now};
+use super::stranded::revert_stranded_sets;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -71,17 +72,21 @@ impl Dead {
                 .nodes()
                 .iter()
                 .filter(|spec| !dead.contains(&spec.id));
-            let apply = ApplyLayout {
+            let mut apply = ApplyLayout {
                 version: newest.version() + 1,
                 nodes: left.cloned().collect(),
                 dead,
                 accept_loss: self.accept_loss,
                 level: None,
+                alterations: Vec::new(),
             };
+            let reverted = revert_stranded_sets(&known, &mut apply);
             let version = client.apply_layout(apply).await.map_err(Failure::new)?;
             if format == Format::Json {
-                return output::json(&json!({ "version": version, "dead": self.nodes }));
+                let done = json!({ "version": version, "dead": self.nodes, "concerns": reverted });
+                return output::json(&done);
             }
+            output::concerns(&reverted)?;
             output::line(&format!(
                 "The change goes on without {}, to layout version {version}.",
                 self.nodes.join(", ")

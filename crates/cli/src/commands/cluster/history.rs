@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_protocol::PastLayout;
+use quorate_protocol::{NamedSet, PastLayout};
 use quorate_report::Machines;
 use quorate_ring::{NodeId, NodeSpec};
 use serde_json::json;
 
+use crate::commands::replica_set::description::replication_text;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -37,7 +38,11 @@ impl History {
                 .iter()
                 .filter(|old| old.version < past.version);
             let earlier = earlier.flat_map(|old| &old.nodes);
-            rows.push((past, describe_changes(before, past, earlier)));
+            let mut what = describe_changes(before, past, earlier);
+            if let Some(before) = before {
+                what.extend(describe_alterations(before, past, &known.sets));
+            }
+            rows.push((past, what));
             before = Some(past);
         }
         match format {
@@ -49,6 +54,7 @@ impl History {
                         "nodes": past.nodes,
                         "dead": past.dead,
                         "level": past.level,
+                        "altered_sets": past.altered_sets,
                         "changes": what,
                     })
                 });
@@ -81,6 +87,21 @@ fn since(seconds: u64) -> String {
             humantime::format_rfc3339_seconds(at).to_string()
         }
     }
+}
+
+/// Describes the replica sets whose replication differs between two layouts. A set that has no
+/// buckets any more is shown by its id.
+fn describe_alterations(before: &PastLayout, after: &PastLayout, sets: &[NamedSet]) -> Vec<String> {
+    let mut words = Vec::new();
+    for (id, replication) in &after.altered_sets {
+        if before.altered_sets.get(id) != Some(replication) {
+            let named = sets.iter().find(|named| named.set.id() == *id);
+            let name = named.map_or_else(|| id.to_string(), |named| named.name.clone());
+            let text = replication_text(replication);
+            words.push(format!("replica set {name}: {text}"));
+        }
+    }
+    words
 }
 
 /// Describes the changes between two layouts. `earlier` has the nodes of all previous layouts.

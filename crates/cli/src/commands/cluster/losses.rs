@@ -4,49 +4,40 @@ use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_protocol::{
-    ApplyLayout, BucketDescription, Coverage, LayoutChange, LiveLayouts, ProposedLayout,
-    last_region_text,
+    ApplyLayout, Coverage, KnownLayouts, LayoutChange, ProposedLayout, last_region_text,
 };
 use quorate_report::Machines;
-use quorate_ring::{Layout, Losses, NodeId, ReplicaSet};
+use quorate_ring::{Layout, Losses, NodeId};
 
+use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 
-/// The losses caused by all dead nodes, in the worst case over all buckets and live layouts. The
-/// two numbers may come from different buckets.
-pub(super) async fn losses(
-    client: &Client,
-    live: &LiveLayouts,
-    apply: &ApplyLayout,
-) -> Result<Losses, Failure> {
+/// The losses caused by all dead nodes, in the worst case over all replica sets and live layouts.
+/// The two numbers may come from different sets.
+pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayout) -> Losses {
+    let (live, mut most) = (&known.live, Losses::default());
     if apply.dead.is_empty() {
-        return Ok(Losses::default());
+        return most;
     }
     let earlier = live.changes.iter().flat_map(|change| &change.chosen.dead);
     let dead: BTreeSet<NodeId> = earlier.chain(&apply.dead).copied().collect();
-    // Include the default replica set, even if no bucket uses it yet.
-    let mut sets = vec![(live.current.replicas(), None)];
-    let buckets = client.buckets().await.map_err(Failure::new)?;
-    let buckets = buckets.into_iter().map(BucketDescription::from);
-    sets.extend(buckets.map(|bucket| (bucket.n, bucket.regions)));
-    let mut most = Losses::default();
-    for (n, regions) in sets {
-        let set = ReplicaSet::new(n, regions).map_err(Failure::new)?;
-        for losses in live.all().map(|layout| layout.losses(&set, &dead)) {
+    for named in &known.sets {
+        for losses in live.all().map(|layout| layout.losses(&named.set, &dead)) {
             most.gone = most.gone.max(losses.gone);
             most.uncertain = most.uncertain.max(losses.uncertain);
         }
     }
-    Ok(most)
+    most
 }
 
 /// Returns warnings about the buckets that lose their last region with the next layout.
 pub(super) async fn last_regions(
     client: &Client,
-    live: &LiveLayouts,
+    known: &KnownLayouts,
     next: &Layout,
     apply: &ApplyLayout,
 ) -> Result<Vec<String>, Failure> {
+    let live = &known.live;
     let keeps = |region: &str| next.regions().any(|kept| kept == region);
     if live.all().flat_map(Layout::regions).all(keeps) {
         return Ok(Vec::new());
@@ -57,14 +48,15 @@ pub(super) async fn last_regions(
         dead: apply.dead.clone(),
     }));
     let (mut words, mut leaving) = (Vec::new(), Vec::new());
-    for bucket in client.buckets().await.map_err(Failure::new)? {
-        let BucketDescription {
-            name, n, regions, ..
-        } = bucket.into();
-        let set = ReplicaSet::new(n, regions).map_err(Failure::new)?;
-        match then.coverage(&set) {
+    for bucket in all_buckets(client).await? {
+        let mut sets = known.sets.iter().map(|named| &named.set);
+        let Some(set) = sets.find(|set| set.id() == bucket.replica_set_id) else {
+            continue;
+        };
+        let name = bucket.name;
+        match then.coverage(set) {
             Coverage::LastRegionRetiring => leaving.push(name),
-            Coverage::NoReplicas if live.coverage(&set) != Coverage::NoReplicas => {
+            Coverage::NoReplicas if live.coverage(set) != Coverage::NoReplicas => {
                 words.push(format!(
                     "Bucket '{name}' loses all its data, because all nodes of its regions are dead."
                 ))

@@ -3,14 +3,17 @@
 
 mod add;
 mod apply;
+mod cleanups;
 mod dead;
 mod history;
 mod losses;
 mod machines;
 mod plan;
 mod progress;
+mod set_plan;
 mod stage;
 mod staged;
+mod stranded;
 mod throttle;
 mod upgrade;
 
@@ -18,15 +21,16 @@ pub(crate) use add::add;
 use clap::Subcommand;
 use quorate_client::Client;
 use quorate_ring::NodeSpec;
+pub(crate) use stage::stage;
 
 use crate::failure::Failure;
 use crate::output::Format;
 
 /// Change the nodes of the cluster, and follow the change
 ///
-/// Stage one or more changes (join, leave, replace, weight, place), look at the plan (plan), and
-/// apply them (apply). Nothing moves before that, and staged changes can be removed (revert). While
-/// data moves, the cluster keeps serving requests.
+/// Stage one or more changes (join, leave, replace, weight, place, or `quorate replica-set alter`),
+/// look at the plan (plan), and apply them (apply). Nothing moves before that, and staged changes
+/// can be removed (revert). While data moves, the cluster keeps serving requests.
 #[derive(clap::Args)]
 pub(crate) struct Cluster {
     #[command(subcommand)]

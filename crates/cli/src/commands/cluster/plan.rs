@@ -4,15 +4,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayout, ClusterStatus, LiveLayouts};
+use quorate_protocol::{ApplyLayout, ClusterStatus, LiveLayouts, NamedSet};
 use quorate_report::{LayoutPlan, Machines, PlannedNode, apply_staged, group_in_order};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
+use super::cleanups::unfinished_cleanups;
 use super::losses::{describe_losses, last_regions, losses};
 use super::machines::{describe, silent};
+use super::set_plan::{SetPlan, Transition, set_concerns, sets_text};
 use super::staged::{DirectChanges, Staged};
+use super::stranded::revert_stranded_sets;
+use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, human_bytes};
@@ -20,6 +24,7 @@ use crate::runtime;
 
 /// Show the staged changes, and how much data they would move
 ///
+/// The plan lists each replica set whose n, regions or home region change, with all its buckets.
 /// Problems are on lines that begin with `!`. If machines have several nodes, the problems come
 /// first, and the table has a line for each machine. This command changes nothing.
 #[derive(clap::Args)]
@@ -54,6 +59,8 @@ impl Plan {
 pub(super) struct StagedPlan {
     #[serde(flatten)]
     pub(super) effect: LayoutPlan,
+    /// The replica sets that are altered, or that gain or lose a region.
+    pub(super) replica_sets: Vec<SetPlan>,
     /// A hash of the staged changes. `apply` uses it to refuse changes that the user has not seen.
     pub(super) plan: String,
     /// The number of partitions that lose all replicas with the dead nodes, and the number of those
@@ -62,12 +69,16 @@ pub(super) struct StagedPlan {
     partitions_uncertain: u32,
     /// All warnings about the change.
     concerns: Vec<String>,
+    /// The warnings about replica sets. They are the first of all warnings, and `apply` repeats
+    /// them.
+    #[serde(skip)]
+    pub(super) set_concerns: Vec<String>,
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
     pub(super) obstacles: Vec<String>,
     /// The changes in words, grouped by machine.
     #[serde(skip)]
-    pub(super) summary: Vec<String>,
+    summary: Vec<String>,
     /// The arguments of the command that applies the plan.
     #[serde(skip)]
     apply_args: String,
@@ -101,16 +112,35 @@ pub(super) async fn planned(
             "Bootstrapping is paused: the change waits until quorate cluster resume.".to_owned(),
         );
     }
-    let apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
-    let next = current.next(apply.nodes.clone()).map_err(|error| {
+    staged.check_sets_exist(&known.sets)?;
+    let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
+    let reverted = revert_stranded_sets(&known, &mut apply);
+    let next = current.next_altered(apply.nodes.clone(), &apply.alterations);
+    let next = next.map_err(|error| {
         Failure::new(format!(
             "the staged changes do not result in a valid layout: {error}. Remove some of them with \
              `quorate cluster revert`"
         ))
     })?;
     concerns.extend(find_concerns(&current, &next, &apply));
-    concerns.extend(too_few_partitions(&next));
-    concerns.extend(last_regions(client, &known.live, &next, &apply).await?);
+    concerns.extend(region_concerns(&current, &next, &known.sets));
+    let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
+    concerns.extend(too_few_partitions(&effect.nodes, next.partitions()));
+    concerns.extend(last_regions(client, &known, &next, &apply).await?);
+    let transition = Transition {
+        known: &known,
+        next: &next,
+        alterations: &apply.alterations,
+        status: &status,
+    };
+    let replica_sets = set_plans(client, &transition).await?;
+    let set_concerns = [
+        reverted,
+        set_concerns(&replica_sets),
+        too_few_machines(&next, &known.sets),
+    ]
+    .concat();
+    let mut concerns = [set_concerns.clone(), concerns].concat();
     obstacles.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for (name, why) in silent(client, joining).await {
@@ -131,22 +161,9 @@ pub(super) async fn planned(
             ));
         }
     }
-    for told in status
-        .nodes
-        .iter()
-        .filter(|told| told.maintenance.to_drop > 0)
-    {
-        let (before, after) = (current.node(NodeId(told.id)), next.node(NodeId(told.id)));
-        if before.is_none() && after.is_some() {
-            obstacles.push(format!(
-                "{} is still deleting data that an earlier change took from it: try again in a \
-                 moment (quorate cluster progress).",
-                told.name
-            ));
-        }
-    }
+    obstacles.extend(unfinished_cleanups(&known, &next, &status));
     concerns.extend(obstacles.iter().cloned());
-    let losses = losses(client, &known.live, &apply).await?;
+    let losses = losses(&known, &apply);
     let left = current.nodes().len() - apply.dead.len();
     let is_forced = !losses.is_none() || left <= current.nodes().len() / 2;
     if is_forced {
@@ -171,13 +188,27 @@ pub(super) async fn planned(
         partitions_gone: losses.gone,
         partitions_uncertain: losses.uncertain,
         concerns: machines.group(&concerns),
-        effect: LayoutPlan::new(&current, &next, &staged.changes, &status),
+        set_concerns,
+        effect,
+        replica_sets,
     };
     Ok((planned, staged, apply))
 }
 
+async fn set_plans(client: &Client, transition: &Transition<'_>) -> Result<Vec<SetPlan>, Failure> {
+    let sets = transition.changed_sets();
+    // An operator who is limited to some buckets can change the nodes, but not list the buckets.
+    if sets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let buckets = all_buckets(client).await?;
+    let plans = sets.into_iter().map(|set| transition.plan(set, &buckets));
+    Ok(plans.collect())
+}
+
 fn as_bytes(apply: &ApplyLayout) -> Result<Vec<u8>, Failure> {
-    serde_json::to_vec(&(apply.version, &apply.nodes, &apply.dead)).map_err(Failure::new)
+    let parts = (apply.version, &apply.nodes, &apply.dead, &apply.alterations);
+    serde_json::to_vec(&parts).map_err(Failure::new)
 }
 
 /// Lists the nodes that the change would wait for, and nodes that are declared dead but answer.
@@ -210,18 +241,18 @@ pub(super) fn missing_nodes(
 }
 
 /// Warns if one partition is more than a tenth of the data of some node.
-fn too_few_partitions(next: &Layout) -> Option<String> {
-    let (id, load) = next
-        .load()
-        .into_iter()
-        .min_by_key(|(_, load)| load.replicas)?;
-    let name = &next.node(id)?.name;
-    (load.replicas < u32::from(next.partitions()).min(10)).then(|| {
+fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<String> {
+    let holding = nodes.iter().filter(|node| node.partitions_then > 0);
+    let regions: BTreeSet<&String> = holding.map(|node| &node.region).collect();
+    let node = nodes
+        .iter()
+        .filter(|node| node.weight > 0 && regions.contains(&node.region))
+        .min_by_key(|node| node.partitions_then)?;
+    (node.partitions_then < u32::from(partitions).min(10)).then(|| {
         format!(
-            "{name} will hold only {} of {} partitions, so shares may be off by more than 10 %. \
-             To get more, restore a backup into a new cluster (quorate init --partitions).",
-            load.replicas,
-            next.partitions()
+            "{} will hold only {} of {partitions} partitions, so shares may be off by more than \
+             10 %. To get more, restore a backup into a new cluster (quorate init --partitions).",
+            node.name, node.partitions_then
         )
     })
 }
@@ -254,25 +285,61 @@ fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<St
             ));
         }
     }
+    words
+}
+
+/// The name and `n` of each replica set that has copies in a region.
+fn sets_in<'a>(region: &str, layout: &Layout, sets: &'a [NamedSet]) -> Vec<(&'a str, usize)> {
+    let mut found = Vec::new();
+    for named in sets.iter().filter(|named| !named.set.is_of_cluster()) {
+        let replication = layout.replication(&named.set);
+        if replication.covers(region) {
+            found.push((named.name.as_str(), usize::from(replication.n)));
+        }
+    }
+    found
+}
+
+/// Warns about regions that have fewer machines than the `n` of a replica set.
+fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<String> {
+    let mut words = Vec::new();
+    for region in next.regions() {
+        let count = next.machines(region);
+        let here = sets_in(region, next, sets);
+        let short = here.iter().filter(|(_, n)| *n > count);
+        let short = Vec::from_iter(short.map(|(name, n)| format!("{name} (n={n})")));
+        if !short.is_empty() {
+            let (machines, copies) = if count == 1 {
+                ("machine", "copy")
+            } else {
+                ("machines", "copies")
+            };
+            words.push(format!(
+                "Region {region} will have {count} {machines}, and so only {count} {copies} of {}.",
+                sets_text(&short)
+            ));
+        }
+    }
+    words
+}
+
+/// Warns about regions that have too few zones for their copies, or no data, or no nodes.
+fn region_concerns(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<String> {
+    let mut words = Vec::new();
     for region in next.regions() {
         let nodes = next.nodes().iter().filter(|n| n.region == region);
-        let zones: BTreeSet<&str> = nodes.clone().map(|n| n.zone.as_str()).collect();
-        let copies = usize::from(next.replicas());
-        let count = next.machines(region);
-        if count < copies {
+        let zones: BTreeSet<&str> = nodes.map(|n| n.zone.as_str()).collect();
+        let here = sets_in(region, next, sets);
+        let Some((name, copies)) = here.into_iter().max_by_key(|(_, n)| *n) else {
             words.push(format!(
-                "Region {region} will have {count} {}, but a bucket has {copies} copies in each \
-                 region: there will be only {count}.",
-                if nodes.count() == count {
-                    "nodes"
-                } else {
-                    "machines"
-                }
+                "Region {region} gets no data, because no replica set has copies there."
             ));
-        } else if zones.len() < copies {
+            continue;
+        };
+        if zones.len() < copies && copies <= next.machines(region) {
             words.push(format!(
-                "Region {region} will have {} zones, but a bucket has {copies} copies in each \
-                 region: two of them are in one zone.",
+                "Region {region} will have {} zones, but replica set {name} has {copies} copies in \
+                 each region: two of them are in one zone.",
                 zones.len()
             ));
         }
@@ -312,6 +379,7 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
         let sum = |of: fn(&PlannedNode) -> u32| -> u64 {
             group.iter().map(|node| u64::from(of(node))).sum()
         };
+        let bytes: u64 = group.iter().map(|node| node.bytes_gained).sum();
         table.add_row([
             name(group[0]),
             group[0].region.clone(),
@@ -324,9 +392,10 @@ fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
             sum(|node| node.partitions_then).to_string(),
             sum(|node| node.gains).to_string(),
             sum(|node| node.loses).to_string(),
-            match sum(|node| node.gains) {
-                0 => "-".to_owned(),
-                _ => human_bytes(group.iter().map(|node| node.bytes_gained).sum()),
+            // A node may copy another replica set for partitions that it already holds.
+            match (sum(|node| node.gains), bytes) {
+                (0, 0) => "-".to_owned(),
+                _ => human_bytes(bytes),
             },
         ]);
     }
@@ -339,10 +408,25 @@ impl StagedPlan {
         self.effect.changes.is_empty()
     }
 
+    /// Prints the changes, and their effect on replica sets.
+    pub(super) fn show_changes(&self) -> Result<(), Failure> {
+        for line in &self.summary {
+            output::line(line)?;
+        }
+        for set in &self.replica_sets {
+            output::line("")?;
+            set.lines().iter().try_for_each(|line| output::line(line))?;
+        }
+        Ok(())
+    }
+
     fn show(&self, each_node: bool) -> Result<(), Failure> {
         if self.is_empty() {
             output::line("Nothing is staged.")?;
-            output::remark("Stage something with: quorate cluster join|leave|replace|weight|place");
+            output::remark(
+                "Stage something with: quorate cluster join|leave|replace|weight|place, or quorate \
+                 replica-set alter",
+            );
             return Ok(());
         }
         let nodes = &self.effect.nodes;
@@ -351,11 +435,12 @@ impl StagedPlan {
             output::concerns(&self.concerns)?;
             output::line("")?;
         }
-        for line in &self.summary {
-            output::line(line)?;
-        }
+        self.show_changes()?;
         output::line("")?;
         output::lines(&table(nodes, is_grouped && !each_node))?;
+        if !self.replica_sets.is_empty() {
+            output::line("A partition counts once on a node, for all replica sets together.")?;
+        }
         output::lines(&format!(
             "\n{} copies of partitions move, about {}: {} or more at the rate limits of the nodes.",
             self.effect.partitions_moved,

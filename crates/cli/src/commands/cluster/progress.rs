@@ -19,9 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Show the progress of a layout change
+///
+/// After the change, a line for each region that has left a replica set says whether the database
+/// files and hints of its nodes still have records of it.
 #[derive(clap::Args)]
 pub(crate) struct Progress {
-    /// Wait until the change is done
+    /// Wait until the change is done, and regions have erased the replica sets that they have left
     #[arg(long)]
     follow: bool,
 
@@ -71,6 +74,7 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         table.add_row(row);
     }
     output::lines(&table.trim_fmt())?;
+    show_erasures(progress)?;
     let silent = progress.waits_for();
     if !silent.is_empty() {
         remark(&format!(
@@ -82,6 +86,18 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         remark(&unfinished);
     }
     Ok(())
+}
+
+fn show_erasures(progress: &LayoutProgress) -> Result<(), Failure> {
+    let lines = progress.describe_erasures();
+    lines.iter().try_for_each(|line| output::line(line))
+}
+
+/// What `follow` waits for, in one line.
+fn describe_wait(progress: &LayoutProgress) -> String {
+    let mut erasures = progress.erasures.iter().zip(progress.describe_erasures());
+    let unfinished = erasures.find(|(erasure, _)| !erasure.free);
+    unfinished.map_or_else(|| progress.describe(), |(_, line)| line)
 }
 
 /// The rows of the table. A machine has one row, unless its nodes have different parts in the
@@ -117,7 +133,8 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     rows
 }
 
-/// Shows the progress until this layout version, or a later one, is in force.
+/// Shows the progress until this layout version, or a later one, is in force, and all regions have
+/// erased the replica sets that they have left.
 pub(super) async fn follow(client: &Client, version: u64, format: Format) -> Result<(), Failure> {
     let began = Instant::now();
     let bar = std::io::stderr().is_terminal().then(|| {
@@ -133,28 +150,30 @@ pub(super) async fn follow(client: &Client, version: u64, format: Format) -> Res
                 lost_since = None;
                 // The node that answers may not know the new version yet.
                 let is_known = progress.version >= version;
-                if is_known && matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping) {
+                let is_over = matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);
+                if is_known && is_over && progress.erasures.iter().all(|erasure| erasure.free) {
                     if let Some(bar) = &bar {
                         bar.finish_and_clear();
                     }
-                    return match format {
-                        Format::Json => output::json(&progress),
-                        Format::Table => output::line(&format!(
-                            "Layout version {} is in force; this command waited {:.0} s.",
-                            progress.version,
-                            began.elapsed().as_secs_f64()
-                        )),
-                    };
+                    if format == Format::Json {
+                        return output::json(&progress);
+                    }
+                    output::line(&format!(
+                        "Layout version {} is in force; this command waited {:.0} s.",
+                        progress.version,
+                        began.elapsed().as_secs_f64()
+                    ))?;
+                    return show_erasures(&progress);
                 }
                 match &bar {
                     Some(bar) => {
                         bar.set_length(progress.bootstrap_partitions.max(1));
                         bar.set_position(progress.bootstrap_partitions_done);
-                        bar.set_message(progress.describe());
+                        bar.set_message(describe_wait(&progress));
                     }
                     None if last_line.elapsed() >= LINE_INTERVAL => {
                         last_line = Instant::now();
-                        remark(&format!("    {}", progress.describe()));
+                        remark(&format!("    {}", describe_wait(&progress)));
                     }
                     None => {}
                 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use quorate_client::Client;
 use quorate_protocol::KnownLayouts;
-use quorate_report::{Machines, StagedChange};
+use quorate_report::{Machines, STAGED_SET_PREFIX, StagedChange};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
@@ -218,11 +218,11 @@ impl Place {
     }
 }
 
-/// Remove staged changes, all of them or those of some nodes
+/// Remove staged changes, all of them or those of some nodes or replica sets
 #[derive(clap::Args)]
 pub(crate) struct Revert {
-    /// The names of the nodes or machines [default: all]
-    nodes: Vec<String>,
+    /// The names of the nodes, machines or replica sets [default: all]
+    names: Vec<String>,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -232,11 +232,11 @@ impl Revert {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let reverted = runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let is_all = self.nodes.is_empty();
+            let is_all = self.names.is_empty();
             let names = if is_all {
                 Staged::names(&client).await?
             } else {
-                staged_nodes(&client, self.nodes).await?
+                staged_names(&client, self.names).await?
             };
             let mut reverted = Vec::new();
             for name in names {
@@ -257,9 +257,15 @@ impl Revert {
     }
 }
 
-/// Replaces the names of machines by those of their nodes that have a staged change.
-async fn staged_nodes(client: &Client, names: Vec<String>) -> Result<Vec<String>, Failure> {
+/// Replaces the names of machines and replica sets by the names under which changes are staged.
+async fn staged_names(client: &Client, mut names: Vec<String>) -> Result<Vec<String>, Failure> {
     let staged = Staged::names(client).await?;
+    for name in &mut names {
+        let of_set = format!("{STAGED_SET_PREFIX}{name}");
+        if !staged.contains(name) && staged.contains(&of_set) {
+            *name = of_set;
+        }
+    }
     // The changes are not read in this case, so that invalid ones can be removed.
     if names.iter().all(|name| staged.contains(name)) {
         return Ok(names);
@@ -343,7 +349,8 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     Ok(members)
 }
 
-async fn stage(
+/// Stages changes, and prints them.
+pub(crate) async fn stage(
     client: &Client,
     format: Format,
     changes: Vec<(String, StagedChange)>,

@@ -1,20 +1,22 @@
 //! Staged topology changes. They are stored in the cluster itself, in its reserved bucket, so that
 //! every operator sees the same ones.
 //!
-//! There is one key for each node, so operators who stage changes of different nodes do not
-//! conflict. A later change of the same node replaces the earlier one, or adds to it if both change
-//! settings. Staged changes have no effect until they are applied.
+//! There is one key for each node and each replica set, so operators who stage changes of different
+//! ones do not conflict. A later change with the same key replaces the earlier one, or adds to it
+//! if both change settings. Staged changes have no effect until they are applied.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Found};
-use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, Quorum};
-use quorate_report::{STAGED_PREFIX, StagedChange, apply_staged};
+use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, NamedSet, Quorum};
+use quorate_report::{STAGED_PREFIX, STAGED_SET_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
 use super::machines::named_now;
+use super::set_plan::impossible_quorum;
+use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 
 /// Changes that are given as arguments instead of being staged. They are needed if too many nodes
@@ -90,7 +92,7 @@ pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
     Ok(nodes)
 }
 
-/// All staged changes, by the names of the nodes.
+/// All staged changes, by the names of the nodes and replica sets.
 #[derive(Debug, Default)]
 pub(super) struct Staged {
     pub(super) changes: BTreeMap<String, StagedChange>,
@@ -119,6 +121,22 @@ impl Staged {
         Ok(staged)
     }
 
+    /// Fails if an alteration is staged for a set that no longer has buckets.
+    pub(super) fn check_sets_exist(&self, sets: &[NamedSet]) -> Result<(), Failure> {
+        for (name, change) in &self.changes {
+            if let StagedChange::Alter(alteration) = change
+                && !sets.iter().any(|named| named.set == alteration.set)
+            {
+                let name = name.strip_prefix(STAGED_SET_PREFIX).unwrap_or(name);
+                return Err(Failure::new(format!(
+                    "cannot apply the staged change of replica set {name}: the set no longer has \
+                     buckets. Remove the change with `quorate cluster revert {name}`"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// The nodes that are staged to join.
     pub(super) fn joining(self) -> impl Iterator<Item = NodeSpec> {
         self.changes
@@ -132,12 +150,13 @@ impl Staged {
     /// Adds the change that was found for a node. Fails if it is not valid, or if there are
     /// several.
     fn insert(&mut self, name: String, found: Found) -> Result<(), Failure> {
+        let argument = name.strip_prefix(STAGED_SET_PREFIX).unwrap_or(&name);
         let mut changes = Vec::new();
         for sibling in &found.siblings {
             let change: StagedChange = serde_json::from_slice(&sibling.value.data).map_err(|error| {
                 Failure::new(format!(
                     "the staged data for {name} is not a valid change ({error}): remove it with \
-                     `quorate cluster revert {name}`"
+                     `quorate cluster revert {argument}`"
                 ))
             })?;
             changes.push(change);
@@ -148,7 +167,7 @@ impl Staged {
             let all: Vec<String> = changes.iter().map(StagedChange::describe).collect();
             return Err(Failure::new(format!(
                 "two operators have staged different changes of {name} at the same time ({}): \
-                 stage one of them again, or remove both with `quorate cluster revert {name}`",
+                 stage one of them again, or remove both with `quorate cluster revert {argument}`",
                 all.join("; ")
             )));
         };
@@ -180,12 +199,20 @@ impl Staged {
             merged.push((name, change));
         }
         let apply = apply_staged(&staged.changes, current).map_err(Failure::new)?;
-        let next = current.next(apply.nodes);
-        next.map_err(|error| {
+        let next = current.next_altered(apply.nodes, &apply.alterations);
+        let next = next.map_err(|error| {
             Failure::new(format!(
                 "the result is not a valid layout: {error}; nothing was staged"
             ))
         })?;
+        for (_, change) in &merged {
+            if let StagedChange::Alter(alteration) = change {
+                let buckets = all_buckets(client).await?;
+                if let Some(why) = impossible_quorum(&alteration.set, &next, &buckets) {
+                    return Err(Failure::new(format!("{why}; nothing was staged")));
+                }
+            }
+        }
         for (at, (name, change)) in merged.iter().enumerate() {
             let json = serde_json::to_vec(change).map_err(Failure::new)?;
             let put = client
@@ -207,7 +234,7 @@ impl Staged {
         Ok((merged, replaced))
     }
 
-    /// Removes the staged change of a node. Returns whether there was one.
+    /// Removes the staged change with this name. Returns whether there was one.
     pub(super) async fn revert(client: &Client, name: &str) -> Result<bool, Failure> {
         let client = &client.for_commands();
         let key = format!("{STAGED_PREFIX}{name}");
@@ -224,7 +251,7 @@ impl Staged {
         Ok(true)
     }
 
-    /// The names of the nodes that have a staged change, valid or not.
+    /// The names of all staged changes, valid or not.
     pub(super) async fn names(client: &Client) -> Result<Vec<String>, Failure> {
         let client = &client.for_commands();
         let bucket = client.bucket(BUCKET);
@@ -252,5 +279,29 @@ impl Staged {
             delete.await.map_err(Failure::new)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_report::StagedAlteration;
+
+    use super::*;
+    use crate::commands::replica_set::tests::shop;
+
+    #[test]
+    fn an_alteration_of_a_set_without_buckets_must_be_reverted() {
+        let change = StagedChange::Alter(StagedAlteration {
+            set: shop(3).set,
+            n: Some(2),
+            regions: None,
+            all_regions: false,
+            home: None,
+        });
+        let mut staged = Staged::default();
+        staged.changes.insert("replica set shop".to_owned(), change);
+        assert!(staged.check_sets_exist(&[shop(3)]).is_ok());
+        let error = staged.check_sets_exist(&[]).unwrap_err().to_string();
+        assert!(error.contains("`quorate cluster revert shop`"), "{error}");
     }
 }

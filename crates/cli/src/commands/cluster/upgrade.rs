@@ -48,6 +48,7 @@ impl Upgrade {
                 dead: BTreeSet::new(),
                 accept_loss: false,
                 level: Some(level),
+                alterations: Vec::new(),
             };
             let version = if is_in_progress {
                 newest.version()

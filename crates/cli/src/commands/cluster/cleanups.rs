@@ -1,0 +1,110 @@
+//! Finds the nodes that cannot accept the next layout yet. A node first deletes the old data of a
+//! vnode that it gets back. Meanwhile, writes fail if their quorums need this node.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
+use quorate_ring::{Layout, NodeId, Partition};
+
+/// One sentence for each node that gains vnodes in `next` while it deletes others, or is about to.
+/// Such a node counts if it joins, or if `next` alters a set. An alteration can give a partition
+/// back to a majority of its replicas at once.
+pub(super) fn unfinished_cleanups(
+    known: &KnownLayouts,
+    next: &Layout,
+    status: &ClusterStatus,
+) -> Vec<String> {
+    let (oldest, current) = (&known.live.current, known.live.newest());
+    let alters = current.altered_sets() != next.altered_sets();
+    let gaining = gaining_nodes(known, current, next);
+    let mut about_to_delete = BTreeSet::new();
+    if alters && known.live.change().is_some_and(LayoutChange::is_complete) {
+        about_to_delete = gaining_nodes(known, current, oldest);
+    }
+    let waiting = status.nodes.iter().filter(|told| {
+        let id = NodeId(told.id);
+        let joins = current.node(id).is_none() && next.node(id).is_some();
+        (told.maintenance.to_drop > 0 || about_to_delete.contains(&id))
+            && (joins || (alters && gaining.contains(&id)))
+    });
+    let sentences = waiting.map(|told| {
+        format!(
+            "{} is still deleting data that an earlier change took from it: try again in a moment \
+             (quorate cluster progress).",
+            told.name
+        )
+    });
+    sentences.collect()
+}
+
+/// The nodes that hold some vnode in `to`, but not in `from`.
+fn gaining_nodes(known: &KnownLayouts, from: &Layout, to: &Layout) -> BTreeSet<NodeId> {
+    let mut gaining = BTreeSet::new();
+    for named in &known.sets {
+        for partition in (0..to.partitions()).map(Partition) {
+            let before = from.primaries(partition, &named.set);
+            let after = to.primaries(partition, &named.set).into_iter();
+            gaining.extend(after.filter(|node| !before.contains(node)));
+        }
+    }
+    gaining
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{BootstrapThrottle, LiveLayouts, NamedSet, NodeStatus, ProposedLayout};
+    use quorate_ring::{Alteration, ClusterId, LayoutSpec, ReplicaSet};
+
+    use super::*;
+    use crate::commands::cluster::set_plan::tests::{nodes, to};
+
+    #[test]
+    fn a_region_gets_a_set_back_only_before_the_handover_or_after_the_cleanup() {
+        let (nodes, set) = (nodes(&["eu", "us"]), ReplicaSet::new(3, None).unwrap());
+        let altered = |layout: &Layout, regions: &[&str]| {
+            let (set, to) = (set.clone(), to(3, regions, "eu"));
+            let next = layout.next_altered(nodes.clone(), &[Alteration { set, to }]);
+            next.unwrap()
+        };
+        let first = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes.clone())).unwrap();
+        let in_eu = altered(&first, &["eu"]);
+        let back = altered(&in_eu, &["eu", "us"]);
+        let in_us = nodes.iter().find(|node| node.region == "us").unwrap();
+        let waits = |current: &Layout, changes: Vec<LayoutChange>, to_drop| {
+            let known = KnownLayouts {
+                node: in_us.name.clone(),
+                live: LiveLayouts {
+                    current: current.clone(),
+                    changes,
+                    throttle: BootstrapThrottle::default(),
+                },
+                history: Vec::new(),
+                sets: vec![NamedSet {
+                    name: "default".to_owned(),
+                    set: set.clone(),
+                }],
+            };
+            let mut told = NodeStatus {
+                id: in_us.id.0,
+                ..NodeStatus::default()
+            };
+            told.maintenance.to_drop = to_drop;
+            let status = ClusterStatus {
+                nodes: vec![told],
+                ..ClusterStatus::default()
+            };
+            !unfinished_cleanups(&known, &back, &status).is_empty()
+        };
+        let mut change = LayoutChange::new(ProposedLayout {
+            layout: in_eu.clone(),
+            dead: BTreeSet::new(),
+        });
+        assert!(!waits(&first, vec![change.clone()], 0));
+        for node in &nodes {
+            change.bootstrapped.insert(node.id);
+        }
+        assert!(waits(&first, vec![change], 0));
+        assert!(waits(&in_eu, Vec::new(), 1));
+        assert!(!waits(&in_eu, Vec::new(), 0));
+    }
+}

@@ -1,0 +1,453 @@
+//! What a layout change does to replica sets and their buckets.
+
+use quorate_protocol::{BucketDescription, ClusterStatus, KnownLayouts, NamedSet, Quorum};
+use quorate_report::{SetMoves, group_in_order};
+use quorate_ring::{Alteration, DEFAULT_SET_NAME, Layout, Partition, ReplicaSet};
+use serde::Serialize;
+
+use crate::commands::replica_set::description::{RegionCopies, SetDescription};
+use crate::output::human_bytes;
+
+/// The change from the latest layout to the next one.
+pub(super) struct Transition<'a> {
+    pub(super) known: &'a KnownLayouts,
+    pub(super) next: &'a Layout,
+    pub(super) alterations: &'a [Alteration],
+    pub(super) status: &'a ClusterStatus,
+}
+
+/// The effect on one replica set.
+#[derive(Debug, Serialize)]
+pub(super) struct SetPlan {
+    before: SetDescription,
+    after: SetDescription,
+    bytes_copied: u64,
+    bytes_freed: u64,
+    /// The warnings about data residency: which regions get the data of this set, or erase it.
+    #[serde(skip)]
+    residency: Vec<String>,
+    /// The other warnings about this set.
+    #[serde(skip)]
+    concerns: Vec<String>,
+}
+
+impl Transition<'_> {
+    /// The replica sets that are altered, or that gain or lose a region.
+    pub(super) fn changed_sets(&self) -> Vec<&NamedSet> {
+        let is_changed = |named: &&NamedSet| {
+            let copies = |l: &Layout| RegionCopies::new(&l.replication(&named.set), l);
+            let (before, after) = (copies(self.known.live.newest()), copies(self.next));
+            self.is_altered(&named.set) || before.regions() != after.regions()
+        };
+        let sets = self.known.sets.iter();
+        let sets = sets.filter(|named| !named.set.is_of_cluster());
+        sets.filter(is_changed).collect()
+    }
+
+    fn is_altered(&self, set: &ReplicaSet) -> bool {
+        self.alterations.iter().any(|one| one.set == *set)
+    }
+
+    /// The effect on a set. `buckets` has all buckets of the cluster.
+    pub(super) fn plan(&self, named: &NamedSet, buckets: &[BucketDescription]) -> SetPlan {
+        let moves = SetMoves::new(&named.set, &self.known.live, self.next, self.status);
+        let mut plan = SetPlan {
+            before: SetDescription::new(named, self.known.live.newest(), buckets),
+            after: SetDescription::new(named, self.next, buckets),
+            bytes_copied: moves.bytes_copied(),
+            bytes_freed: moves.bytes_freed(),
+            residency: Vec::new(),
+            concerns: Vec::new(),
+        };
+        plan.residency = [
+            plan.added_regions(self.next, &moves),
+            plan.removed_regions(self.next),
+        ]
+        .concat();
+        let mut concerns = Vec::new();
+        if self.is_altered(&named.set)
+            && let Some(why) = impossible_quorum(&named.set, self.next, buckets)
+        {
+            concerns.push(format!("The change is refused, because {why}."));
+        }
+        concerns.extend(buckets.iter().filter_map(|one| plan.lost_overlap(one)));
+        concerns.extend(plan.single_copy());
+        concerns.extend(plan.moved_home());
+        concerns.extend(plan.needed_regions());
+        plan.concerns = concerns;
+        plan
+    }
+}
+
+impl SetPlan {
+    /// The replication before and after, the buckets and the sizes.
+    pub(super) fn lines(&self) -> [String; 3] {
+        [
+            format!(
+                "Replica set {}: {} -> {}",
+                self.after.name,
+                self.before.replication_text(),
+                self.after.replication_text()
+            ),
+            format!("    buckets: {}", self.buckets_text()),
+            format!(
+                "    about {} to copy, and {} to free",
+                human_bytes(self.bytes_copied),
+                human_bytes(self.bytes_freed)
+            ),
+        ]
+    }
+
+    fn buckets_text(&self) -> String {
+        let names = self.after.buckets.join(", ");
+        if self.after.name != DEFAULT_SET_NAME {
+            names
+        } else if names.is_empty() {
+            "all buckets that were never created".to_owned()
+        } else {
+            format!("{names}, and all buckets that were never created")
+        }
+    }
+
+    /// Warns if the read and write quorums of a bucket overlap now, and not after the change.
+    fn lost_overlap(&self, bucket: &BucketDescription) -> Option<String> {
+        let (r, w): (Quorum, Quorum) = (bucket.r.parse().ok()?, bucket.w.parse().ok()?);
+        let (before, after) = (&self.before.copies, &self.after.copies);
+        // `last_regions` warns about a set without copies.
+        let is_lost = after.total() > 0 && overlap(r, w, before) && !overlap(r, w, after);
+        // `effects_on_clients` warns about local quorums, once for the whole set.
+        let is_local = matches!((r, w), (Quorum::Local, Quorum::Local));
+        let remedy = if self.after.copies.regions().len() > 1 {
+            Quorum::Majority
+        } else {
+            Quorum::Local
+        };
+        (bucket.replica_set_id == self.after.id && is_lost && !is_local).then(|| {
+            format!(
+                "Bucket '{name}' has r={r} and w={w}, and will have {} copies: r + w > n no longer \
+                 holds, so a read can miss an acknowledged write. To prevent that: quorate bucket \
+                 update {name} --r {remedy} --w {remedy}",
+                self.after.copies.total(),
+                name = bucket.name
+            )
+        })
+    }
+
+    /// Warns if the set goes down to one copy in total.
+    fn single_copy(&self) -> Option<String> {
+        let locks = if self.after.consistency.is_linearizable() {
+            ", and a lock can then be won twice"
+        } else {
+            ""
+        };
+        (self.before.copies.total() > 1 && self.after.copies.total() == 1).then(|| {
+            format!(
+                "Replica set {} will have only one copy: one lost disk loses data{locks}.",
+                self.after.name
+            )
+        })
+    }
+
+    /// Says what goes to each region that the set gains.
+    fn added_regions(&self, next: &Layout, moves: &SetMoves) -> Vec<String> {
+        let (name, mut words) = (&self.after.name, Vec::new());
+        let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
+        for region in after.iter().filter(|region| !before.contains(region)) {
+            let nodes = next.nodes().iter().filter(|node| node.region == *region);
+            let bytes: u64 = nodes.map(|node| moves.bytes_gained_by(node.id)).sum();
+            words.push(format!(
+                "Region {region} gets about {} of replica set {name}, with the buckets: {}.",
+                human_bytes(bytes),
+                self.buckets_text()
+            ));
+            let mut others = after.clone();
+            others.retain(|other| other != region);
+            // Otherwise the operator has asked for this region.
+            if self.before.replication.covers(region) && !others.is_empty() {
+                words.push(format!(
+                    "To keep replica set {name} out of region {region}: quorate replica-set alter \
+                     {name} --regions {}",
+                    others.join(",")
+                ));
+            }
+        }
+        words
+    }
+
+    /// What an added region means for clients. Each text follows the words "In replica set NAME,".
+    fn effects_on_clients(&self) -> Vec<String> {
+        let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
+        if after.len() < 2 || after.iter().all(|region| before.contains(region)) {
+            return Vec::new();
+        }
+        let mut words = vec![format!(
+            "quorum will mean {} copies, across the regions {}.",
+            self.after.copies.quorum_text(),
+            after.join(", ")
+        )];
+        if !self.after.consistency.is_linearizable() {
+            let reads = "a read with local_quorum can miss the latest writes of another region. \
+                         To prevent that, write with each_quorum, or read and write with quorum.";
+            let locks = "Redis locks and INCR will hold only in each region, and not in the whole \
+                         cluster.";
+            words.extend([reads, locks].map(str::to_owned));
+        }
+        words
+    }
+
+    /// Names each region that leaves the set, but stays in the cluster.
+    fn removed_regions(&self, next: &Layout) -> Vec<String> {
+        let mut regions = self.before.copies.regions();
+        regions.retain(|r| next.machines(r) > 0 && !self.after.replication.covers(r));
+        let name = &self.after.name;
+        let say = |region: &str| {
+            format!("Region {region} leaves replica set {name}, and its nodes erase that data.")
+        };
+        regions.into_iter().map(say).collect()
+    }
+
+    fn moved_home(&self) -> Option<String> {
+        let from = self.before.replication.home.as_ref()?;
+        let to = self.after.replication.home.as_ref()?;
+        (from != to).then(|| {
+            format!(
+                "The home region of replica set {} moves from {from} to {to}, and its write owners \
+                 move with it.",
+                self.after.name
+            )
+        })
+    }
+
+    /// Warns if a linearizable set has several regions, but does not survive the loss of each.
+    fn needed_regions(&self) -> Option<String> {
+        let (name, text) = (&self.after.name, self.after.copies.needed_regions_text()?);
+        let is_linearizable = self.after.consistency.is_linearizable();
+        is_linearizable
+            .then(|| format!("The linearizable replica set {name} will be unavailable {text}."))
+    }
+}
+
+/// The warnings about all sets. Those about data residency come first, and sets with the same
+/// effect on clients share a line.
+pub(super) fn set_concerns(plans: &[SetPlan]) -> Vec<String> {
+    let mut words = Vec::from_iter(plans.iter().flat_map(|plan| plan.residency.clone()));
+    words.extend(plans.iter().flat_map(|plan| plan.concerns.clone()));
+    let mut effects: Vec<(String, String)> = Vec::new();
+    for plan in plans {
+        for text in plan.effects_on_clients() {
+            effects.push((plan.after.name.clone(), text));
+        }
+    }
+    for group in group_in_order(&effects, |(_, text)| text.clone()) {
+        let names = Vec::from_iter(group.iter().map(|(name, _)| name.clone()));
+        words.push(format!("In {}, {}", sets_text(&names), group[0].1));
+    }
+    words
+}
+
+/// Names sets in a sentence: `replica set a`, or `replica sets a, b and c`.
+pub(super) fn sets_text(names: &[String]) -> String {
+    match names {
+        [others @ .., last] if !others.is_empty() => {
+            format!("replica sets {} and {last}", others.join(", "))
+        }
+        _ => format!("replica set {}", names.concat()),
+    }
+}
+
+/// Whether each read quorum has a replica in common with each write quorum.
+fn overlap(r: Quorum, w: Quorum, copies: &RegionCopies) -> bool {
+    let majorities = || copies.0.values().map(|count| count / 2 + 1);
+    let size = |quorum| match quorum {
+        Quorum::Count(count) => usize::from(count),
+        Quorum::Majority => copies.total() / 2 + 1,
+        Quorum::All => copies.total(),
+        Quorum::Local => majorities().min().unwrap_or(0),
+        Quorum::Each => majorities().sum::<usize>(),
+    };
+    let share_a_region = matches!(
+        (r, w),
+        (Quorum::Each, Quorum::Local) | (Quorum::Local, Quorum::Each)
+    );
+    share_a_region || size(r) + size(w) > copies.total()
+}
+
+/// Why nodes refuse to alter a set, if one of its buckets has a numeric quorum that the next layout
+/// can never meet. The text is a part of a sentence.
+pub(super) fn impossible_quorum(
+    set: &ReplicaSet,
+    next: &Layout,
+    buckets: &[BucketDescription],
+) -> Option<String> {
+    let (id, replicas) = (set.id(), next.primaries(Partition(0), set).len());
+    for bucket in buckets.iter().filter(|bucket| bucket.replica_set_id == id) {
+        for (property, text) in bucket.properties() {
+            if ["r", "w", "pr", "pw", "dw"].contains(&property)
+                && text.parse::<usize>().is_ok_and(|count| count > replicas)
+            {
+                return Some(format!(
+                    "bucket '{}' has {property}={text}, and the replica set '{}' would have \
+                     {replicas} replicas of each key: lower the quorum first",
+                    bucket.name, bucket.replica_set
+                ));
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use quorate_protocol::{BootstrapThrottle, LiveLayouts, NodeStatus, SetStatus};
+    use quorate_ring::{ClusterId, LayoutSpec, NodeId, NodeSpec, Replication};
+
+    use super::*;
+    use crate::commands::replica_set::tests::{bucket, shop};
+
+    /// Three nodes in each region.
+    pub(crate) fn nodes(regions: &[&str]) -> Vec<NodeSpec> {
+        let node = |(id, region): (u64, &str)| NodeSpec {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            region: region.to_owned(),
+            zone: format!("zone-{id}"),
+            weight: 1,
+            quic: format!("node-{id}:1"),
+            http: format!("node-{id}:2"),
+            machine: None,
+        };
+        let regions = regions.iter().flat_map(|region| [*region; 3]);
+        (1..).zip(regions).map(node).collect()
+    }
+
+    pub(crate) fn to(n: u8, regions: &[&str], home: &str) -> Replication {
+        Replication {
+            n,
+            regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
+            home: Some(home.to_owned()),
+        }
+    }
+
+    /// The plan if `us` joins `eu`. The set has 1 MiB, in a bucket with `r=2` and `w=2`.
+    fn plan_text(named: NamedSet, to: Option<Replication>) -> String {
+        let current = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
+        let set = named.set.clone();
+        let told = NodeStatus {
+            id: 1,
+            sets: vec![SetStatus {
+                set: set.id(),
+                bytes: 1 << 20,
+                erasure: None,
+            }],
+            ..NodeStatus::default()
+        };
+        let alterations = Vec::from_iter(to.map(|to| Alteration { set, to }));
+        let next = current.next_altered(nodes(&["eu", "us"]), &alterations);
+        let buckets = [bucket("orders", &named, "2")];
+        let known = KnownLayouts {
+            node: "node-1".to_owned(),
+            live: LiveLayouts {
+                current,
+                changes: Vec::new(),
+                throttle: BootstrapThrottle::default(),
+            },
+            history: Vec::new(),
+            sets: vec![named],
+        };
+        let transition = Transition {
+            known: &known,
+            next: &next.unwrap(),
+            alterations: &alterations,
+            status: &ClusterStatus {
+                nodes: vec![told],
+                ..ClusterStatus::default()
+            },
+        };
+        let plan = transition.plan(transition.changed_sets()[0], &buckets);
+        let lines = plan.lines().join("\n");
+        [lines, set_concerns(&[plan]).join("\n")].join("\n")
+    }
+
+    #[track_caller]
+    fn assert_says(text: &str, parts: &[&str]) {
+        for part in parts {
+            assert!(text.contains(part), "{part} is missing in:\n{text}");
+        }
+    }
+
+    #[test]
+    fn the_plan_says_what_an_added_region_means() {
+        let parts = [
+            "Region us gets about 3.00 MiB of replica set shop, with the buckets: orders.",
+            "quorate replica-set alter shop --regions eu\n",
+            "4 of 6 copies, across the regions eu, us.",
+            "Redis locks and INCR",
+            "r + w > n no longer holds",
+            "quorate bucket update orders --r quorum --w quorum",
+            "In replica set shop, a read with local_quorum can miss",
+            "n=3 in eu (all regions, home eu) -> n=3 in eu,us (all regions, home eu)",
+        ];
+        assert_says(&plan_text(shop(3), None), &parts);
+        let kept_out = plan_text(shop(3), Some(to(3, &["eu"], "eu")));
+        assert!(kept_out.ends_with("0 B to free\n"), "{kept_out}");
+    }
+
+    #[test]
+    fn an_impossible_quorum_is_refused() {
+        let parts = [
+            "n=3 in eu (all regions, home eu) -> n=1 in eu (home eu)",
+            "0 B to copy, and 2.00 MiB to free",
+            "The change is refused, because bucket 'orders' has r=2",
+        ];
+        assert_says(&plan_text(shop(3), Some(to(1, &["eu"], "eu"))), &parts);
+    }
+
+    #[test]
+    fn the_plan_names_a_new_home_and_the_regions_that_a_linearizable_set_needs() {
+        let mut named = shop(3);
+        named.set.is_linearizable = true;
+        let text = plan_text(named, Some(to(3, &["eu", "us"], "us")));
+        assert_says(&text, &["moves from eu to us", "without region eu or us"]);
+        assert!(!text.contains("Redis"), "{text}");
+        let moved = plan_text(shop(3), Some(to(3, &["us"], "us")));
+        assert_says(&moved, &["Region eu leaves replica set shop"]);
+    }
+
+    #[test]
+    fn the_plan_warns_of_a_single_copy() {
+        let mut named = shop(3);
+        let text = plan_text(named.clone(), Some(to(1, &["eu"], "eu")));
+        assert_says(&text, &["only one copy: one lost disk loses data."]);
+        let text = plan_text(named.clone(), Some(to(1, &["eu", "us"], "eu")));
+        assert!(!text.contains("only one copy"), "{text}");
+        named.set.is_linearizable = true;
+        let text = plan_text(named, Some(to(1, &["eu"], "eu")));
+        assert_says(&text, &["a lock can then be won twice"]);
+    }
+
+    #[test]
+    fn a_set_without_copies_gets_no_warning_about_quorums() {
+        let layout = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
+        let named = shop(3);
+        let mut plan = SetPlan {
+            before: SetDescription::new(&named, &layout, &[]),
+            after: SetDescription::new(&named, &layout, &[]),
+            bytes_copied: 0,
+            bytes_freed: 0,
+            residency: Vec::new(),
+            concerns: Vec::new(),
+        };
+        plan.after.copies.0.clear();
+        let mut orders = bucket("orders", &named, "local_quorum");
+        orders.w = "all".to_owned();
+        assert_eq!(plan.lost_overlap(&orders), None);
+    }
+
+    #[test]
+    fn quorums_of_regions_overlap_if_they_share_a_region() {
+        let copies = RegionCopies([("eu".to_owned(), 3), ("us".to_owned(), 3)].into());
+        assert!(overlap(Quorum::Local, Quorum::Each, &copies));
+        assert!(overlap(Quorum::Majority, Quorum::Each, &copies));
+        assert!(!overlap(Quorum::Local, Quorum::Local, &copies));
+    }
+}

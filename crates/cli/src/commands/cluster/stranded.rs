@@ -1,0 +1,82 @@
+//! Reverts the move of a replica set whose new regions have died.
+//!
+//! The operator often cannot stage that alteration, because staging needs a majority of the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{ApplyLayout, KnownLayouts};
+use quorate_ring::{Alteration, NodeSpec, Replication};
+
+use crate::commands::replica_set::description::regions_text;
+
+/// If `apply` declares nodes dead and leaves a set without nodes, adds an alteration back to the
+/// latest live replication that has nodes. Returns a sentence for each such set. Sets that `apply`
+/// already alters are left as they are.
+pub(super) fn revert_stranded_sets(known: &KnownLayouts, apply: &mut ApplyLayout) -> Vec<String> {
+    let mut words = Vec::new();
+    if apply.dead.is_empty() {
+        return words;
+    }
+    for named in &known.sets {
+        let has_nodes = |one: &Replication| apply.nodes.iter().any(|n| one.covers(&n.region));
+        let present = known.live.newest().replication(&named.set);
+        if has_nodes(&present) || apply.alterations.iter().any(|one| one.set == named.set) {
+            continue;
+        }
+        let layouts = known.live.all().rev();
+        let Some(earlier) = layouts.map(|l| l.replication(&named.set)).find(has_nodes) else {
+            continue;
+        };
+        let to = fit_to_nodes(earlier, present.n, &apply.nodes);
+        words.push(format!(
+            "Replica set {} goes back to n={} and regions {}, because no node is left in its new \
+             regions.",
+            named.name,
+            to.n,
+            regions_text(to.regions.as_deref())
+        ));
+        let set = named.set.clone();
+        apply.alterations.push(Alteration { set, to });
+    }
+    words
+}
+
+/// Makes an earlier replication a valid alteration on these nodes. An alteration cannot add a
+/// region without nodes, or raise `n` above the number of machines in a region.
+fn fit_to_nodes(earlier: Replication, present_n: u8, nodes: &[NodeSpec]) -> Replication {
+    let mut machines: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| earlier.covers(&node.region)) {
+        let in_region = machines.entry(node.region.as_str()).or_default();
+        in_region.insert(node.machine_name());
+    }
+    let fewest = machines.values().map(BTreeSet::len).min().unwrap_or(0);
+    let n_max = u8::try_from(fewest).unwrap_or(u8::MAX).max(present_n);
+    let mut regions = earlier.regions;
+    if let Some(names) = &mut regions {
+        names.retain(|name| machines.contains_key(name.as_str()));
+    }
+    Replication {
+        n: earlier.n.min(n_max),
+        regions,
+        home: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::cluster::set_plan::tests::{nodes, to};
+
+    #[test]
+    fn a_reverted_replication_fits_the_remaining_nodes() {
+        let earlier = to(5, &["asia", "eu"], "asia");
+        for (present_n, n) in [(2, 3), (4, 4), (7, 5)] {
+            let expected = Replication {
+                home: None,
+                ..to(n, &["eu"], "eu")
+            };
+            let fitted = fit_to_nodes(earlier.clone(), present_n, &nodes(&["eu"]));
+            assert_eq!(fitted, expected);
+        }
+    }
+}

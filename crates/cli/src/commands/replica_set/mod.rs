@@ -1,0 +1,290 @@
+//! `quorate replica-set`
+
+pub(crate) mod description;
+
+use clap::{Args, Subcommand};
+use quorate_client::Client;
+use quorate_protocol::{BucketDescription, KnownLayouts, NamedSet};
+use quorate_report::{STAGED_SET_PREFIX, StagedAlteration, StagedChange};
+use serde_json::json;
+
+use self::description::{SetDescription, regions_text};
+use super::bucket::all_buckets;
+use crate::failure::Failure;
+use crate::options::ClusterArgs;
+use crate::output::{self, Format};
+use crate::runtime;
+
+/// Show and change the replication of buckets
+///
+/// A replica set is a group of buckets with the same n, regions and home region, like a keyspace in
+/// Cassandra. `quorate bucket create --replica-set NAME` creates one. Buckets that were never
+/// created are in the set `default`.
+#[derive(Args)]
+pub(crate) struct ReplicaSet {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Subcommand)]
+enum Action {
+    /// List the replica sets and their buckets
+    List(List),
+    /// Show a replica set
+    #[command(alias = "show")]
+    Describe(Describe),
+    /// Stage another n, other regions or another home region for all buckets of a set
+    ///
+    /// Nothing moves before `quorate cluster apply`, and the buckets stay online. Several
+    /// alterations of one set combine. To undo one that was applied, alter the set back. You need
+    /// not wait for the end of the first change.
+    Alter(Alter),
+}
+
+#[derive(Args)]
+struct List {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+struct Describe {
+    /// The name or the id of the replica set
+    name: String,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+struct Alter {
+    /// The name or the id of the replica set
+    name: String,
+
+    #[command(flatten)]
+    replication: ReplicationArgs,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = true)]
+struct ReplicationArgs {
+    /// Copies in each region
+    #[arg(long)]
+    n: Option<u8>,
+
+    /// The regions that hold copies, separated by commas. Their nodes may be staged to join
+    #[arg(long, value_delimiter = ',', conflicts_with = "all_regions")]
+    regions: Option<Vec<String>>,
+
+    /// Hold copies in every region, including those that are added later
+    #[arg(long)]
+    all_regions: bool,
+
+    /// The home region, which has the write owners
+    #[arg(long, value_name = "REGION")]
+    home: Option<String>,
+}
+
+impl ReplicaSet {
+    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+        match self.action {
+            Action::List(List { cluster }) => runtime::block_on(async {
+                let (known, buckets) = read(&cluster.connect().await?).await?;
+                let describe = |named| SetDescription::new(named, known.live.newest(), &buckets);
+                list(&Vec::from_iter(known.sets.iter().map(describe)), format)
+            }),
+            Action::Describe(Describe { name, cluster }) => runtime::block_on(async {
+                let (known, buckets) = read(&cluster.connect().await?).await?;
+                let named = find(&name, &known.sets, &buckets)?;
+                let set = SetDescription::new(named, known.live.newest(), &buckets);
+                show(&set, format)
+            }),
+            Action::Alter(alter) => runtime::block_on(alter.run(format)),
+        }
+    }
+}
+
+impl Alter {
+    async fn run(self, format: Format) -> Result<(), Failure> {
+        let client = self.cluster.connect().await?;
+        let (known, buckets) = read(&client).await?;
+        let named = find(&self.name, &known.sets, &buckets)?;
+        // The name and the id of a set must lead to the same staged change.
+        let is_ambiguous = find(&named.name, &known.sets, &buckets).is_err();
+        let name = if is_ambiguous {
+            &self.name
+        } else {
+            &named.name
+        };
+        let change = StagedChange::Alter(StagedAlteration {
+            set: named.set.clone(),
+            n: self.replication.n,
+            regions: self.replication.regions,
+            all_regions: self.replication.all_regions,
+            home: self.replication.home,
+        });
+        let changes = vec![(format!("{STAGED_SET_PREFIX}{name}"), change)];
+        super::cluster::stage(&client, format, changes).await
+    }
+}
+
+async fn read(client: &Client) -> Result<(KnownLayouts, Vec<BucketDescription>), Failure> {
+    let known = client.layouts().await.map_err(Failure::new)?;
+    Ok((known, all_buckets(client).await?))
+}
+
+/// Finds a replica set by its name or its id.
+fn find<'a>(
+    name: &str,
+    sets: &'a [NamedSet],
+    buckets: &[BucketDescription],
+) -> Result<&'a NamedSet, Failure> {
+    let is_meant = |named: &&NamedSet| named.name == name || named.set.id().to_string() == name;
+    let found: Vec<&NamedSet> = sets.iter().filter(is_meant).collect();
+    match found[..] {
+        [named] => Ok(named),
+        [] => Err(Failure::NotFound(no_such_set(name, buckets))),
+        _ => {
+            let ids = found.iter().map(|named| named.set.id().to_string());
+            Err(Failure::new(format!(
+                "several replica sets have the name '{name}': give one of their ids, {}",
+                Vec::from_iter(ids).join(", ")
+            )))
+        }
+    }
+}
+
+fn no_such_set(name: &str, buckets: &[BucketDescription]) -> String {
+    let Some(bucket) = buckets.iter().find(|bucket| bucket.name == name) else {
+        return format!("there is no replica set '{name}': see `quorate replica-set list`");
+    };
+    let others = buckets
+        .iter()
+        .filter(|other| other.replica_set_id == bucket.replica_set_id && other.name != name);
+    let others = Vec::from_iter(others.map(|other| other.name.as_str()));
+    let others = if others.is_empty() {
+        String::new()
+    } else {
+        format!(", which also has: {}", others.join(", "))
+    };
+    format!(
+        "'{name}' is a bucket of the replica set '{}'{others}. All buckets of a set change \
+         together: give the name of the set. To move one bucket to another set, export it and \
+         import it into a new bucket",
+        bucket.replica_set
+    )
+}
+
+fn list(sets: &[SetDescription], format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(&json!({ "replica_sets": sets }));
+    }
+    let mut table = output::table(&["NAME", "N", "REGIONS", "HOME", "CONSISTENCY", "BUCKETS"]);
+    for set in sets {
+        table.add_row([
+            set.name.clone(),
+            set.n_text(),
+            regions_text(set.replication.regions.as_deref()),
+            or_dash(set.replication.home.clone().unwrap_or_default()),
+            set.consistency.to_string(),
+            or_dash(set.buckets.join(",")),
+        ]);
+    }
+    output::lines(&table.trim_fmt())
+}
+
+fn show(set: &SetDescription, format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        return output::json(set);
+    }
+    let copies = set.copies.0.iter();
+    let copies = Vec::from_iter(copies.map(|(region, count)| format!("{count} in {region}")));
+    let mut table = output::table(&["PROPERTY", "VALUE"]);
+    for (name, text) in [
+        ("name", set.name.clone()),
+        ("id", set.id.to_string()),
+        ("n", set.replication.n.to_string()),
+        ("regions", regions_text(set.replication.regions.as_deref())),
+        ("home", set.replication.home.clone().unwrap_or_default()),
+        ("consistency", set.consistency.to_string()),
+        ("copies", copies.join(", ")),
+        ("quorum", set.copies.quorum_text()),
+        ("buckets", set.buckets.join(", ")),
+    ] {
+        table.add_row([name.to_owned(), or_dash(text)]);
+    }
+    output::lines(&table.trim_fmt())
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use quorate_protocol::Consistency;
+
+    use super::*;
+
+    /// A set named `shop` that began with `n` copies in all regions.
+    pub(crate) fn shop(n: u8) -> NamedSet {
+        let set = quorate_ring::ReplicaSet::new(n, None).unwrap();
+        NamedSet {
+            name: "shop".to_owned(),
+            set: set.named(Some("shop")).unwrap(),
+        }
+    }
+
+    /// A bucket of a set, with this quorum as `r` and `w`.
+    pub(crate) fn bucket(name: &str, named: &NamedSet, quorum: &str) -> BucketDescription {
+        BucketDescription {
+            name: name.to_owned(),
+            generation: 0,
+            version: 1,
+            created: true,
+            kind: "register".to_owned(),
+            n: named.set.n,
+            regions: None,
+            r: quorum.to_owned(),
+            w: quorum.to_owned(),
+            pr: "0".to_owned(),
+            pw: "0".to_owned(),
+            dw: "0".to_owned(),
+            max_siblings: 1,
+            ttl_ms: None,
+            sloppy: false,
+            local_conditions: false,
+            group_by: None,
+            consistency: Consistency::Eventual,
+            replica_set: named.name.clone(),
+            replica_set_id: named.set.id(),
+            home: None,
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_name_needs_an_id() {
+        let sets = [shop(3), shop(5)];
+        assert_eq!(find("shop", &sets[..1], &[]).unwrap(), &sets[0]);
+        let id = sets[1].set.id().to_string();
+        let error = find("shop", &sets, &[]).unwrap_err();
+        assert!(error.to_string().contains(&id), "{error}");
+        assert_eq!(find(&id, &sets, &[]).unwrap(), &sets[1]);
+    }
+
+    #[test]
+    fn the_name_of_a_bucket_leads_to_its_set() {
+        let sets = [shop(3)];
+        let buckets = ["carts", "orders"].map(|name| bucket(name, &sets[0], "quorum"));
+        let error = find("orders", &sets, &buckets).unwrap_err().to_string();
+        assert!(error.contains("'shop', which also has: carts."), "{error}");
+        assert!(error.contains("export it and import it"), "{error}");
+    }
+}

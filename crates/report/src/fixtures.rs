@@ -1,0 +1,84 @@
+//! Layouts and statuses for the tests of this crate.
+
+use quorate_protocol::{
+    BootstrapThrottle, ClusterStatus, KnownLayouts, LiveLayouts, NamedSet, NodeStatus, PastLayout,
+};
+use quorate_ring::{
+    Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet, Replication,
+};
+
+/// Nodes in these regions, with ids from 1.
+pub(crate) fn nodes(regions: &[&str]) -> Vec<NodeSpec> {
+    let node = |(id, region): (u64, &&str)| NodeSpec {
+        id: NodeId(id),
+        name: format!("node-{id}"),
+        region: (*region).to_owned(),
+        zone: format!("zone-{id}"),
+        weight: 1,
+        quic: format!("node-{id}:1"),
+        http: format!("node-{id}:2"),
+        machine: None,
+    };
+    (1..).zip(regions).map(node).collect()
+}
+
+/// The first layout of [`nodes`].
+pub(crate) fn first(regions: &[&str]) -> Layout {
+    Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(regions))).unwrap()
+}
+
+pub(crate) fn default_set() -> ReplicaSet {
+    ReplicaSet::new(3, None).unwrap()
+}
+
+/// Gives the set `default` `n` copies in one region.
+pub(crate) fn alteration(n: u8, region: &str) -> Alteration {
+    Alteration {
+        set: default_set(),
+        to: Replication {
+            n,
+            regions: Some(vec![region.to_owned()]),
+            home: None,
+        },
+    }
+}
+
+/// What a node knows that has used these layouts, if only the last one is live.
+pub(crate) fn known(history: &[&Layout]) -> KnownLayouts {
+    let past = |layout: &&Layout| PastLayout {
+        version: layout.version(),
+        since_s: 0,
+        nodes: layout.nodes().to_vec(),
+        dead: [].into(),
+        level: layout.level(),
+        altered_sets: layout.altered_sets().clone(),
+    };
+    KnownLayouts {
+        node: "node-1".to_owned(),
+        live: LiveLayouts {
+            current: history[history.len() - 1].clone(),
+            changes: Vec::new(),
+            throttle: BootstrapThrottle::default(),
+        },
+        history: history.iter().map(past).collect(),
+        sets: vec![NamedSet {
+            name: "default".to_owned(),
+            set: default_set(),
+        }],
+    }
+}
+
+/// The status if all nodes of a layout answer, and know it.
+pub(crate) fn status(layout: &Layout) -> ClusterStatus {
+    let told = |spec: &NodeSpec| NodeStatus {
+        id: spec.id.0,
+        name: spec.name.clone(),
+        layout_version: layout.version(),
+        ..NodeStatus::default()
+    };
+    ClusterStatus {
+        node: "node-1".to_owned(),
+        nodes: layout.nodes().iter().map(told).collect(),
+        ..ClusterStatus::default()
+    }
+}

@@ -1,0 +1,91 @@
+//! The copies of one replica set that a layout change moves, and their size.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{ClusterStatus, LiveLayouts};
+use quorate_ring::{Layout, NodeId, Partition, ReplicaSet};
+
+/// The copies of a replica set: each node with each partition for which it is a primary.
+pub(crate) type Copies = BTreeSet<(NodeId, Partition)>;
+
+/// Compares the copies of a replica set in the latest layout with those in the next one.
+#[derive(Clone, Debug)]
+pub struct SetMoves {
+    pub(crate) before: Copies,
+    pub(crate) after: Copies,
+    pub(crate) gained: Copies,
+    pub(crate) lost: Copies,
+    /// The size of the set on the nodes that have answered, and their number of copies.
+    sample_bytes: u64,
+    sample_copies: usize,
+}
+
+impl SetMoves {
+    /// Computes the moves. The status gives the average size of a copy.
+    #[must_use]
+    pub fn new(
+        set: &ReplicaSet,
+        live: &LiveLayouts,
+        next: &Layout,
+        status: &ClusterStatus,
+    ) -> SetMoves {
+        let (before, after) = (copies(live.newest(), set), copies(next, set));
+        // During a change, only the nodes of the oldest live layout are sure to have their data.
+        let (id, stored) = (set.id(), copies(&live.current, set));
+        let (mut sample_bytes, mut sample_copies) = (0, 0);
+        for told in &status.nodes {
+            let held = partitions_of(&stored, NodeId(told.id)).count();
+            if held > 0 {
+                let of_set = told.sets.iter().filter(|one| one.set == id);
+                sample_bytes += of_set.map(|one| one.bytes).sum::<u64>();
+                sample_copies += held;
+            }
+        }
+        SetMoves {
+            gained: &after - &before,
+            lost: &before - &after,
+            before,
+            after,
+            sample_bytes,
+            sample_copies,
+        }
+    }
+
+    /// The approximate size of all that nodes have to copy, in bytes.
+    #[must_use]
+    pub fn bytes_copied(&self) -> u64 {
+        self.bytes_of(self.gained.len())
+    }
+
+    /// The approximate size of all that nodes no longer hold, in bytes.
+    #[must_use]
+    pub fn bytes_freed(&self) -> u64 {
+        self.bytes_of(self.lost.len())
+    }
+
+    /// The approximate size of what one node has to copy, in bytes.
+    #[must_use]
+    pub fn bytes_gained_by(&self, node: NodeId) -> u64 {
+        self.bytes_of(partitions_of(&self.gained, node).count())
+    }
+
+    fn bytes_of(&self, copies: usize) -> u64 {
+        let bytes = u128::from(self.sample_bytes) * copies as u128;
+        u64::try_from(bytes / self.sample_copies.max(1) as u128).unwrap_or(u64::MAX)
+    }
+}
+
+fn copies(layout: &Layout, set: &ReplicaSet) -> Copies {
+    let mut copies = Copies::new();
+    for partition in (0..layout.partitions()).map(Partition) {
+        let primaries = layout.primaries(partition, set).into_iter();
+        copies.extend(primaries.map(|node| (node, partition)));
+    }
+    copies
+}
+
+/// The partitions of one node.
+pub(crate) fn partitions_of(copies: &Copies, node: NodeId) -> impl Iterator<Item = Partition> {
+    let of_node = copies.range((node, Partition(0))..=(node, Partition(u16::MAX)));
+    of_node.map(|(_, partition)| *partition)
+}
