@@ -11,6 +11,7 @@ pub mod clients;
 mod cluster;
 pub mod disk;
 pub mod judgement;
+pub mod marks;
 pub mod nemesis;
 pub mod network;
 pub mod object_storage;

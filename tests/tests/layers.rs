@@ -109,7 +109,7 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 #[test]
 fn protocol() {
     let layers = &[
-        "backoff codec fair_queue flow node_set",
+        "backoff codec fair_queue flow node_set replica_sets",
         "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
          regions repair trace value",
         "key_change",
@@ -128,8 +128,8 @@ fn protocol() {
 #[test]
 fn report() {
     let layers = &[
-        "machines nodes",
-        "regions staged stalls",
+        "alteration fixtures machines moves nodes",
+        "erasure regions staged stalls",
         "concerns progress",
         "overview",
     ];

@@ -11,6 +11,8 @@ use crate::regions::Region;
 
 /// The bucket that may only be stored in `eu`.
 pub(crate) const RESTRICTED: &str = "patients";
+/// The bucket that moves from `eu` to `us`.
+pub(crate) const MOVED: &str = "orders";
 
 /// The data type of a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -50,10 +52,11 @@ impl Key {
         }
     }
 
-    /// The regions whose nodes store the key.
+    /// The regions whose nodes store the key between the chapters.
     pub(crate) fn regions(&self) -> &'static [Region] {
         match self.bucket {
             RESTRICTED => &[Region::Eu],
+            MOVED => &[Region::Us],
             _ => &Region::ALL,
         }
     }

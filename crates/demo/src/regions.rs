@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
 use quorate_shaper::{Link, Network, typical_delay};
-use quorate_tests::{Cluster, network};
+use quorate_tests::{Cluster, marks, network, run};
 
 use crate::http;
 
@@ -153,6 +153,23 @@ impl Regions {
         for node in region.nodes() {
             self.start_node(node);
         }
+    }
+
+    /// The number of files of a region's nodes that contain this mark.
+    pub(crate) fn files_with(&self, region: Region, mark: &str) -> usize {
+        marks::files_with(&self.cluster, &region.nodes(), mark).len()
+    }
+
+    /// Runs a `quorate` command in `eu`, and returns its output. No argument may contain a space.
+    pub(crate) async fn quorate(&self, line: &str) -> Result<String, String> {
+        self.network.place_clients(Region::Eu.nodes()[0]);
+        let mut command = self.cluster.command(&Vec::from_iter(line.split(' ')));
+        let done = tokio::task::spawn_blocking(move || run(&mut command)).await;
+        let done = done.map_err(|error| format!("cannot run quorate: {error}"))?;
+        if done.code != Some(0) {
+            return Err(format!("quorate {line}: {}", done.stderr.trim()));
+        }
+        Ok(done.text().to_owned())
     }
 
     /// The number of bytes that all links between regions have carried since the start.

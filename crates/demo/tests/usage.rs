@@ -10,5 +10,5 @@ fn an_unknown_chapter_is_refused_before_anything_starts() {
         .expect("it runs");
     assert_eq!(output.status.code(), Some(2));
     let said = String::from_utf8(output.stderr).expect("text");
-    assert!(said.contains("9 is not in 1..=7"), "{said}");
+    assert!(said.contains("9 is not in 1..=8"), "{said}");
 }

@@ -1,4 +1,4 @@
-//! What several modules need: a gateway, nodes for Redis clients, and clients with tokens.
+//! Shared helpers: commands, a gateway, nodes for Redis clients, and clients with tokens.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -9,6 +9,19 @@ use quorate_tests::{Cluster, Process, START_MAX, free_address, http, is_ok, wait
 
 /// How long a gateway may take to become ready.
 const READY_MAX: Duration = Duration::from_secs(20);
+
+/// Runs a command whose arguments contain no spaces, and expects this exit code. Returns all that
+/// it has printed.
+#[track_caller]
+pub(crate) fn run(cluster: &Cluster, code: i32, line: &str) -> String {
+    let done = cluster.cli(&Vec::from_iter(line.split(' '))).expect(code);
+    format!("{}{}", done.text(), done.stderr)
+}
+
+#[track_caller]
+pub(crate) fn assert_says(text: &str, words: &str) {
+    assert!(text.contains(words), "{words:?} is not in {text}");
+}
 
 /// Starts a gateway with a client certificate of its own, and returns its address.
 pub(crate) fn start_gateway(cluster: &Cluster, roles: &[&str], more: &[&str]) -> (Process, String) {

@@ -6,22 +6,9 @@ use quorate_tests::changes::{apply, is_done};
 use quorate_tests::judgement::BOUND;
 use quorate_tests::{Cluster, free_address, http, wait_until};
 
-use crate::common::ask_redis;
+use crate::common::{ask_redis, assert_says, run};
 
 const KEYS: usize = 20;
-
-/// Runs a command whose arguments contain no spaces, and expects this exit code. Returns all that
-/// it has printed.
-#[track_caller]
-fn run(cluster: &Cluster, code: i32, line: &str) -> String {
-    let done = cluster.cli(&Vec::from_iter(line.split(' '))).expect(code);
-    format!("{}{}", done.text(), done.stderr)
-}
-
-#[track_caller]
-fn assert_says(text: &str, words: &str) {
-    assert!(text.contains(words), "{words:?} is not in {text}");
-}
 
 fn fill(cluster: &Cluster, bucket: &str, value: &str) {
     for key in 0..KEYS {

@@ -4,6 +4,7 @@ mod bytes;
 mod cut;
 mod latency;
 mod loss;
+mod relocation;
 mod residency;
 mod spread;
 
@@ -12,7 +13,7 @@ use console::style;
 use crate::story::Story;
 
 /// The last chapter.
-pub(crate) const LAST: u8 = 7;
+pub(crate) const LAST: u8 = 8;
 
 /// For each chapter: its label in the plot, its heading, and what to look at.
 const CHAPTERS: [(&str, &str, &str); LAST as usize] = [
@@ -51,6 +52,11 @@ const CHAPTERS: [(&str, &str, &str); LAST as usize] = [
         "Bytes between regions",
         "Look at the bytes for each put: six of the nine copies are in other regions.",
     ),
+    (
+        "8 move",
+        "A replica set moves from eu to us",
+        "Look at the conditional writes: none fails, and they are fast in the home region.",
+    ),
 ];
 
 /// The label of a chapter in the plot.
@@ -86,7 +92,8 @@ pub(crate) async fn run(story: &mut Story, number: u8) -> Result<(), String> {
         4 => cut::heal(story).await,
         5 => residency::run(story).await,
         6 => loss::run(story).await,
-        _ => bytes::run(story).await,
+        7 => bytes::run(story).await,
+        _ => relocation::run(story).await,
     }?;
     // Gives the viewer time to read the result.
     story.watch(6).await;

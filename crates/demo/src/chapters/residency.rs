@@ -1,11 +1,7 @@
 //! Data residency: a bucket stays in `eu`, even while a node there is down.
 
-use std::path::Path;
-use std::process::Command;
-
 use quorate_client::Quorum;
-use rand::Rng;
-use rand::distr::Alphanumeric;
+use quorate_tests::marks::{MARK_BYTES, random_text};
 
 use crate::record::{DataType, Key, RESTRICTED};
 use crate::regions::Region;
@@ -24,13 +20,8 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     let down = Region::Eu.nodes()[1];
     story.regions.cluster.kill_node(down);
     story.view.set_state(Region::Eu, "one node down");
-    // Every value begins with this mark, so that grep finds all of them. It is random because nodes
-    // compress their files, and random text does not compress.
-    let mark: String = rand::rng()
-        .sample_iter(Alphanumeric)
-        .take(24)
-        .map(char::from)
-        .collect();
+    // Every value begins with this mark, so that grep finds all of them.
+    let mark = random_text(MARK_BYTES);
     let client = story.client(Region::Eu);
     for number in 0..PATIENTS {
         let key = Key::new(DataType::Register, RESTRICTED, format!("patient-{number}"));
@@ -52,9 +43,7 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     // other regions.
     story.watch(12).await;
 
-    let dir = story.regions.cluster.dir().join("cluster");
-    let [eu, us, ap] = Region::ALL.map(|region| search(&dir, region, &mark));
-    let (eu, us, ap) = (eu?, us?, ap?);
+    let [eu, us, ap] = Region::ALL.map(|region| story.regions.files_with(region, &mark));
     story.view.print_paragraph(&format!(
         "node-{down} in eu is down, and {PATIENTS} patients were written. Files in which grep \
          finds them: {eu} in eu, {us} in us, {ap} in ap."
@@ -76,19 +65,4 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-/// The number of files of a region's nodes in which `grep` finds this text.
-fn search(cluster: &Path, region: Region, text: &str) -> Result<usize, String> {
-    let dirs = region
-        .nodes()
-        .map(|node| cluster.join(format!("node-{node}")));
-    let found = Command::new("grep")
-        .args(["-rlaF", text])
-        .args(dirs)
-        .output();
-    let found = found.map_err(|error| format!("cannot run grep: {error}"))?;
-    // Files may disappear during the search because the nodes are running, so grep's exit code
-    // means nothing.
-    Ok(String::from_utf8_lossy(&found.stdout).lines().count())
 }

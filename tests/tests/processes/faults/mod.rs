@@ -20,7 +20,7 @@
 //!     --test processes faults -- --nocapture
 //! ```
 
-mod guarantees;
+pub(crate) mod guarantees;
 mod recipes;
 mod watches;
 
@@ -123,7 +123,7 @@ fn primaries_with_value(url: &str) -> Option<Vec<u16>> {
 }
 
 /// Gives each node a Redis frontend, before it starts. Returns their addresses.
-fn listen_for_redis(cluster: &Cluster, nodes: u16) -> Vec<String> {
+pub(crate) fn listen_for_redis(cluster: &Cluster, nodes: u16) -> Vec<String> {
     let listen = |number| {
         let (config, address) = (cluster.node_config(number), free_address());
         let rest = fs::read_to_string(&config).unwrap();

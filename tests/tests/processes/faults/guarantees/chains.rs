@@ -28,6 +28,9 @@ const STALE: &str = "an operation has missed an earlier one";
 const INVENTED: &str = "a write has taken effect that was refused, or not yet sent";
 const TOKEN: &str = "a fencing token is missing, or has not risen";
 
+/// The replica set of the buckets.
+pub(super) const SET: &str = "ledger";
+
 const KINDS: [Kind; 2] = [Kind::Register, Kind::Redis];
 /// The keys of each kind in one round. They have different owners, so most faults hit one.
 const KEYS: usize = 3;
@@ -43,7 +46,8 @@ pub(super) fn bucket(kind: Kind) -> String {
 
 pub(super) fn create_buckets(endpoints: &Endpoints, consistency: &str) {
     for kind in KINDS {
-        let properties = json!({"kind": kind.name(), "consistency": consistency});
+        let properties =
+            json!({"kind": kind.name(), "consistency": consistency, "replica_set": SET});
         create_bucket(endpoints, &bucket(kind), &properties);
     }
 }
@@ -61,9 +65,14 @@ pub(super) fn step(round: u32, client: &mut Client<'_>) {
     } else if kind == Kind::Redis {
         client.run(&key, Op::Increment(1));
     } else {
-        let id = client.rng.random_range(0..IDS);
-        client.compare_and_set(&key, |value| (value / IDS + 1) * IDS + id);
+        swap(&key, client);
     }
+}
+
+/// Tries to extend the chain of a register by a compare-and-set.
+pub(super) fn swap(key: &Key, client: &mut Client<'_>) {
+    let id = client.rng.random_range(0..IDS);
+    client.compare_and_set(key, |value| (value / IDS + 1) * IDS + id);
 }
 
 /// Reads each key once more after the faults, and returns all violations.

@@ -51,7 +51,8 @@ pub(super) enum Fault {
     LoseDisk,
     /// Restarts a node with a wrong clock. It keeps this clock until the next such fault.
     WrongClock,
-    /// Gives a node three times the weight of the others. The next faults hit the change.
+    /// Gives a node three times the weight of the others. Half of these changes also raise `n` from
+    /// 3 to 4, or lower it again. The next faults hit the change.
     ChangeLayout,
 }
 
@@ -109,6 +110,8 @@ pub(super) struct Faults {
     wrong_clock: Option<(u16, i32)>,
     /// The node with the greater weight, or 0.
     heavy_node: u16,
+    /// The number of replicas of each key in the latest layout.
+    n: u16,
 }
 
 impl Faults {
@@ -140,6 +143,7 @@ impl Faults {
             next: Vec::new(),
             wrong_clock: None,
             heavy_node: 0,
+            n: NODES - 1,
         };
         (faults, endpoints)
     }
@@ -227,7 +231,11 @@ impl Faults {
             }
             Fault::ChangeLayout => {
                 self.heavy_node = if one == self.heavy_node { other } else { one };
-                self.change_layout();
+                let alters = self.rng.random();
+                if alters {
+                    self.n = if self.n == NODES { NODES - 1 } else { NODES };
+                }
+                self.change_layout(alters);
             }
         }
     }
@@ -265,9 +273,9 @@ impl Faults {
     }
 
     /// Begins a layout change. It repeats the commands, because they may fail on a busy machine.
-    fn change_layout(&self) {
+    fn change_layout(&self, alters: bool) {
         self.await_recovery();
-        let cluster = &self.cluster;
+        let (cluster, n) = (&self.cluster, self.n.to_string());
         let mut before = None;
         let has_begun = wait_until(BOUND, || {
             let Some((version, _)) = stage(cluster) else {
@@ -279,6 +287,10 @@ impl Faults {
             for node in 1..=self.nodes {
                 let weight = if node == self.heavy_node { "3" } else { "1" };
                 cluster.cli(&["cluster", "weight", &format!("node-{node}"), weight]);
+            }
+            let alter = ["replica-set", "alter", chains::SET, "--n", &n];
+            if alters && cluster.cli(&alter).code != Some(0) {
+                return false;
             }
             let next = (version + 1).to_string();
             cluster.cli(&["cluster", "apply", "--version", &next]).code == Some(0)

@@ -13,12 +13,14 @@
 //! these rounds and the logs in `target/tmp/guarantees-SEED/`.
 //!
 //! [`regions`] checks the promises for a healthy region in the same way. [`consensus`] checks the
-//! chains with lost disks, wrong clocks and layout changes.
+//! chains with lost disks, wrong clocks and layout changes. [`healthy`] is a load for tests of
+//! planned changes.
 
 mod alone;
 mod chains;
 mod clients;
 mod consensus;
+pub(crate) mod healthy;
 mod history;
 mod linearizable;
 mod regions;

@@ -17,7 +17,7 @@ use super::{BOUND, chains};
 use crate::faults::primaries_with_value;
 
 /// The number of elements or amounts for one key. The sum of so many powers of four fits a double.
-const WRITES_PER_KEY: u32 = 24;
+pub(super) const WRITES_PER_KEY: u32 = 24;
 /// The number of replicated keys of each kind: one lock, and values to delete.
 const REPLICATED_KEYS: usize = 10;
 const LIST_LENGTH: i64 = 12;

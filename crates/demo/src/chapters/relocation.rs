@@ -1,0 +1,131 @@
+//! Online change of the replication: a replica set moves from `eu` to `us`, with its home region.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use quorate_tests::marks::{MARK_BYTES, random_text};
+
+use crate::record::{DataType, Key, MOVED, WriteOutcome};
+use crate::regions::Region;
+use crate::samples::{format_ms, median, ms};
+use crate::story::Story;
+use crate::workload;
+
+/// The old and the new home region. Both have a client that writes.
+const HOMES: [Region; 2] = [Region::Eu, Region::Us];
+/// Number of writes in each region for one measurement. The demo shows their median.
+const WRITES: usize = 5;
+/// How long the change may take, including the erasure in `eu`. It usually takes seconds.
+const MOVE_MAX: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) async fn run(story: &mut Story) -> Result<(), String> {
+    workload::create_bucket(&story.clients, MOVED, |bucket| {
+        let in_eu = workload::by_region(bucket).regions([Region::Eu.name()]);
+        in_eu.replica_set("shop")
+    })
+    .await?;
+    let orders = Orders {
+        story: &*story,
+        mark: random_text(MARK_BYTES),
+        count: Cell::new(0),
+    };
+    orders.measure(Region::Eu).await?;
+
+    let (began, before) = (Instant::now(), orders.count.get());
+    let has_moved = Cell::new(false);
+    let change = async {
+        let moved = move_to_us(orders.story).await;
+        has_moved.set(true);
+        moved
+    };
+    let load = async {
+        while !has_moved.get() {
+            for region in HOMES {
+                orders.place(region).await?;
+            }
+        }
+        Ok::<(), String>(())
+    };
+    tokio::try_join!(change, load)?;
+    let (took, written) = (began.elapsed().as_secs_f64(), orders.count.get() - before);
+    orders.story.view.print_paragraph(&format!(
+        "After {took:.1} s, eu is free of the set. {written} orders were written meanwhile, and \
+         none failed."
+    ));
+
+    orders.measure(Region::Us).await?;
+    let name = "seconds to move a replica set, and erase it in eu";
+    story.report.add(name, format!("{took:.1}"));
+    Ok(())
+}
+
+/// Stages and applies the change, and waits until `eu` has erased the set.
+async fn move_to_us(story: &Story) -> Result<(), String> {
+    for line in [
+        "replica-set alter shop --regions us --home us",
+        "cluster apply --version 2",
+    ] {
+        story.view.print_line(format!("$ quorate {line}"));
+        story.regions.quorate(line).await?;
+    }
+    let until = Instant::now() + MOVE_MAX;
+    loop {
+        let progress = story.regions.quorate("cluster progress").await?;
+        if progress.contains("is free of") {
+            return Ok(());
+        }
+        if Instant::now() > until {
+            return Err(format!("the set has not left eu in time:\n{progress}"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The clients that write orders.
+struct Orders<'a> {
+    story: &'a Story,
+    /// The beginning of every value.
+    mark: String,
+    count: Cell<u32>,
+}
+
+impl Orders<'_> {
+    /// Writes a new order, on condition that its key is absent. Returns the latency.
+    async fn place(&self, region: Region) -> Result<Duration, String> {
+        let number = self.count.replace(self.count.get() + 1);
+        let key = Key::new(DataType::Register, MOVED, format!("order-{number}"));
+        let text = format!("{}, number {number}", self.mark);
+        let (bucket, began) = (self.story.client(region).bucket(MOVED), Instant::now());
+        let done = bucket.put(&key.name, text.clone()).if_absent().await;
+        let record = &self.story.shop.record;
+        record.wrote(&key, &text, &[], WriteOutcome::of(&done));
+        done.map_err(|error| format!("an order in {}: {error}", region.name()))?;
+        Ok(began.elapsed())
+    }
+
+    /// Prints the latencies, and checks that only the files of the home region have orders.
+    async fn measure(&self, home: Region) -> Result<(), String> {
+        let mut latencies = Vec::new();
+        for region in HOMES {
+            let mut took = Vec::new();
+            for _ in 0..WRITES {
+                took.push(ms(self.place(region).await?));
+            }
+            let took = format_ms(median(took).unwrap_or_default());
+            latencies.push(format!("{took} in {}", region.name()));
+        }
+        let files_in = |region| self.story.regions.files_with(region, &self.mark);
+        let at_home = files_in(home);
+        let elsewhere: usize = home.others().map(files_in).iter().sum();
+        let (home, latencies) = (home.name(), latencies.join(", and "));
+        self.story.view.print_paragraph(&format!(
+            "The set is in {home}. A conditional write takes {latencies}. Files in which grep \
+             finds orders: {at_home} in {home}, {elsewhere} elsewhere."
+        ));
+        if at_home == 0 || elsewhere > 0 {
+            return Err(format!("the orders must be in {home}, and only there"));
+        }
+        Ok(())
+    }
+}
