@@ -221,10 +221,9 @@ fn a9_a_replica_of_the_new_home_acknowledges_through_a_relay() {
         ..home_in_us()
     };
     begin_alter(&mut c, &default_set(), to);
-    for key in keys_where(30, |_| true) {
-        let key = format!("new-{key}");
-        let caller = c.ask(0, put(&key, "v").on_condition(Condition::Absent));
-        c.settle();
-        assert!(c.is_written(caller), "{key}");
-    }
+    // A single write would measure the lag between the regions, and ask for all acknowledgements.
+    let insert = |at| put(&format!("new-{at}"), "v").on_condition(Condition::Absent);
+    let callers = Vec::from_iter((0..30).map(|at| c.ask(0, insert(at))));
+    c.settle();
+    assert!(callers.into_iter().all(|caller| c.is_written(caller)));
 }
