@@ -122,10 +122,15 @@ impl<'a> Terms<'a> {
         })
     }
 
+    /// The home region of these replicas, if the request needs a majority of it.
+    fn needed_home(&self, replicas: &[ReplicaNode]) -> Option<u16> {
+        let home = replicas.first()?.region;
+        self.homes.contains(&home).then_some(home)
+    }
+
     /// Adds a majority of the home region of these replicas to a quorum, if the request needs it.
     fn with_home(&self, needed: QuorumSpec, replicas: &[ReplicaNode]) -> QuorumSpec {
-        let home = replicas.first().map(|first| first.region);
-        let Some(home) = home.filter(|home| self.homes.contains(home)) else {
+        let Some(home) = self.needed_home(replicas) else {
             return needed;
         };
         let majority = QuorumSpec::new("home", Quorum::Local, replicas, home, false);
@@ -173,17 +178,18 @@ impl<'a> Terms<'a> {
             (writes, true, "dw", options.dw, defaults.dw),
         ];
         let asked = all.into_iter().filter(|(applies, ..)| *applies);
-        asked
-            .filter_map(|(_, writes, name, asked, default)| {
-                let needed = if writes {
-                    self.writing(name, asked, default, true).ok()?
-                } else {
-                    self.reading(name, asked, default, true).ok()?
-                };
-                let replicas = self.placement.readers_with_dead(self.partition);
-                needed.words(name, self.quorum(replicas, asked, default), replicas)
-            })
-            .collect()
+        let replicas = self.placement.readers_with_dead(self.partition);
+        let quorums = asked.filter_map(|(_, writes, name, asked, default)| {
+            let needed = if writes {
+                self.writing(name, asked, default, true).ok()?
+            } else {
+                self.reading(name, asked, default, true).ok()?
+            };
+            needed.words(name, self.quorum(replicas, asked, default), replicas)
+        });
+        let needs_home = self.needed_home(replicas).is_some() || (writes && !self.homes.is_empty());
+        let home = needs_home.then(|| "a majority in another home region".to_owned());
+        quorums.chain(home).collect()
     }
 
     /// The quorums and options of a read.

@@ -102,6 +102,19 @@ fn a8_an_explanation_has_the_home_that_requests_use() {
     assert_eq!(explained_home(&mut Cluster::of(3)), None);
 }
 
+#[test]
+fn a9_an_explanation_has_the_majority_of_a_second_home() {
+    for is_moving in [false, true] {
+        let (mut c, old, _) = with_owners();
+        if is_moving {
+            begin_alter(&mut c, &default_set(), home_in_us());
+        }
+        let (_, explanation) = c.call_and_wait(old, insert("v").explained()).explained();
+        let home = "a majority in another home region".to_owned();
+        assert_eq!(explanation.needed.contains(&home), is_moving);
+    }
+}
+
 /// The write begins after the bootstrap of the new home. So only its own copies can get there.
 #[test]
 fn a9_no_second_writer_wins_at_the_new_owner() {
