@@ -66,7 +66,7 @@ impl Apply {
             }
             if self.plan.as_ref().is_some_and(|plan| *plan != planned.plan) {
                 return Err(Failure::new(
-                    "the staged changes are not those that the plan showed: look at the plan again",
+                    "the staged changes differ from the plan: look at the plan again",
                 ));
             }
             if !self.force && !planned.obstacles.is_empty() {

@@ -79,7 +79,7 @@ struct ReplicationArgs {
     #[arg(long, value_delimiter = ',', conflicts_with = "all_regions")]
     regions: Option<Vec<String>>,
 
-    /// Hold copies in every region, including those that are added later
+    /// Hold copies in every present and future region
     #[arg(long)]
     all_regions: bool,
 
