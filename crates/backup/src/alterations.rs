@@ -11,7 +11,8 @@ use quorate_ring::{Alteration, Replication};
 use quorate_testing::Cluster;
 
 use crate::{
-    CreateOptions, Error, Key, Manifest, Progress, Repository, RestoreOptions, create, restore,
+    CreateOptions, Error, Key, Manifest, Progress, Repository, RestoreOptions, create,
+    create_bucket, missing_regions_remedy, restore,
 };
 
 const REGIONS: [&str; 2] = ["eu", "us"];
@@ -105,4 +106,30 @@ async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
         assert_eq!(restored.regions.unwrap(), ["eu"]);
         new.bucket("b").drop().await.unwrap();
     }
+}
+
+/// The properties of a bucket in the replica set `shop`.
+fn in_shop(more: &[(&str, &str)]) -> Vec<(String, String)> {
+    let all = [("replica_set", "shop")].iter().chain(more);
+    all.map(|&(name, text)| (name.into(), text.into()))
+        .collect()
+}
+
+#[tokio::test]
+async fn an_impossible_quorum_does_not_change_n() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    let first = in_shop(&[("n", "2"), ("w", "4")]);
+    let remark = create_bucket(&client, "a", &first).await.unwrap().unwrap();
+    assert!(remark.contains("defaults for r, w,"), "{remark}");
+
+    let second = in_shop(&[("n", "1")]);
+    let remark = create_bucket(&client, "b", &second).await.unwrap().unwrap();
+    assert!(remark.contains("with n=2 instead of 1"), "{remark}");
+}
+
+#[test]
+fn the_remedy_for_missing_regions_keeps_the_replica_set() {
+    let remedy = missing_regions_remedy("b", &in_shop(&[("regions", "eu")]));
+    assert!(remedy.contains("--replica-set 'shop'"), "{remedy}");
 }

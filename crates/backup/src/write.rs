@@ -313,9 +313,11 @@ fn creation(changes: PropertyChanges) -> BucketAction {
 /// The text is a part of a sentence, and has the command that creates the bucket.
 #[must_use]
 pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> String {
+    let set = properties.iter().find(|(name, _)| name == "replica_set");
+    let set = set.map_or(String::new(), |(_, set)| format!(" --replica-set '{set}'"));
     format!(
         "Add a node in one of its regions, or allow other regions with `quorate bucket create \
-         {name} --regions REGIONS{}`",
+         {name} --regions REGIONS{set}{}`",
         flags_of(properties)
     )
 }
@@ -369,7 +371,14 @@ pub async fn create_bucket(
         let differing = wanted().filter(|given| given.0 == "regions" || !is_default(given));
         let changes = changes_of(differing).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
-            Ok(_) => return Ok(Some(format!("created bucket '{name}'"))),
+            Ok(created) => {
+                let n = created.n.to_string();
+                let other_n = wanted().find(|given| given.0 == "n" && given.1 != n);
+                let remark = other_n.map_or(String::new(), |(_, given)| {
+                    format!(" with n={n} instead of {given}, because its replica set has n={n}")
+                });
+                return Ok(Some(format!("created bucket '{name}'{remark}")));
+            }
             Err(error) => {
                 // Another client may have created it in the meantime.
                 existing = describe(client, name).await?;
@@ -419,7 +428,7 @@ async fn create_reduced(
     client: &Client,
     missing: &BucketDescription,
     properties: &[(String, String)],
-    error: Error,
+    mut error: Error,
 ) -> Result<String, Error> {
     let is_final = |error: &Error| {
         matches!(
@@ -432,28 +441,30 @@ async fn create_reduced(
         return Err(error);
     }
     let name = &missing.name;
-    // These depend on the nodes of the cluster.
+    // These depend on the nodes of the cluster. `n` is given up last, because it applies to all
+    // buckets of the replica set.
     let placement = ["n", "r", "w", "pr", "pw", "dw"];
-    let kept = properties.iter().map(|(name, text)| (&**name, &**text));
-    let kept = kept.filter(|(name, _)| !placement.contains(name));
-    let changes = changes_of(kept).map_err(internal::invalid_request)?;
-    match client.bucket(name).manage(creation(changes)).await {
-        Ok(_) => Ok(format!(
-            "created bucket '{name}' with the cluster's defaults for {}, because the given ones \
-             were refused: {error}",
-            placement.join(", ")
-        )),
-        Err(again) => {
-            let kind = given("kind");
-            let has_kind = kind.is_none_or(|(_, kind)| *kind == missing.kind);
-            let must_exist = given("regions").is_some() || is_linearizable(properties);
-            if !(is_final(&again) && has_kind) || must_exist {
-                return Err(again);
+    for omitted in [&placement[1..], &placement] {
+        let kept = properties.iter().map(|(name, text)| (&**name, &**text));
+        let kept = kept.filter(|(name, _)| !omitted.contains(name));
+        let changes = changes_of(kept).map_err(internal::invalid_request)?;
+        match client.bucket(name).manage(creation(changes)).await {
+            Ok(_) => {
+                return Ok(format!(
+                    "created bucket '{name}' with the cluster's defaults for {}, because the given \
+                     ones were refused: {error}",
+                    omitted.join(", ")
+                ));
             }
-            Ok(format!(
-                "bucket '{name}' gets none of its properties, because it could not be created: \
-                 {again}"
-            ))
+            Err(again) if is_final(&again) => error = again,
+            Err(again) => return Err(again),
         }
     }
+    let has_kind = given("kind").is_none_or(|(_, kind)| *kind == missing.kind);
+    if !has_kind || given("regions").is_some() || is_linearizable(properties) {
+        return Err(error);
+    }
+    Ok(format!(
+        "bucket '{name}' gets none of its properties, because it could not be created: {error}"
+    ))
 }
