@@ -118,7 +118,7 @@ pub(crate) fn concerns(
         {
             concerns.push(format!(
                 "{} has layout version {}, and {} has had {} for {}: they refuse each other's \
-                 requests. Check whether {} can reach the other nodes, and read its log.",
+                 requests. Check the network and the disk space of {}, and read its log.",
                 node.name,
                 reported.layout_version,
                 newest.name,

@@ -76,7 +76,13 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
     output::lines(&table.trim_fmt())?;
     show_erasures(progress)?;
     let silent = progress.waits_for();
-    if !silent.is_empty() {
+    if silent.len() > 1 {
+        remark(&format!(
+            "Start these nodes again, or repair the network. Only if they are gone for good, let \
+             the change go on without them: quorate cluster dead {}",
+            silent.join(" ")
+        ));
+    } else if !silent.is_empty() {
         remark(&format!(
             "Start it again, with an empty data directory if its disk is gone. If it is gone for \
              good, let the change go on without it: quorate cluster dead {}",

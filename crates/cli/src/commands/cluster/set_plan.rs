@@ -74,6 +74,7 @@ impl Transition<'_> {
         concerns.extend(plan.single_copy());
         concerns.extend(plan.moved_home());
         concerns.extend(plan.needed_regions());
+        concerns.extend(plan.needed_regions_meanwhile());
         plan.concerns = concerns;
         plan
     }
@@ -224,6 +225,20 @@ impl SetPlan {
         let is_linearizable = self.after.consistency.is_linearizable();
         is_linearizable
             .then(|| format!("The linearizable replica set {name} will be unavailable {text}."))
+    }
+
+    /// Warns if the set keeps none of its regions, so that joint quorums span the old and new ones.
+    fn needed_regions_meanwhile(&self) -> Option<String> {
+        let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
+        let moves = !before.is_empty() && !after.is_empty();
+        (moves && before.iter().all(|region| !after.contains(region))).then(|| {
+            format!(
+                "Until the change is over, writes of replica set {} need both {} and {}.",
+                self.after.name,
+                before.join(","),
+                after.join(",")
+            )
+        })
     }
 }
 
@@ -409,8 +424,10 @@ pub(super) mod tests {
         let text = plan_text(named, Some(to(3, &["eu", "us"], "us")));
         assert_says(&text, &["moves from eu to us", "without region eu or us"]);
         assert!(!text.contains("Redis"), "{text}");
+        assert!(!text.contains("Until the change is over"), "{text}");
         let moved = plan_text(shop(3), Some(to(3, &["us"], "us")));
-        assert_says(&moved, &["Region eu leaves replica set shop"]);
+        let parts = ["Region eu leaves replica set shop", "need both eu and us."];
+        assert_says(&moved, &parts);
     }
 
     #[test]
