@@ -371,14 +371,7 @@ pub async fn create_bucket(
         let differing = wanted().filter(|given| given.0 == "regions" || !is_default(given));
         let changes = changes_of(differing).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
-            Ok(created) => {
-                let n = created.n.to_string();
-                let other_n = wanted().find(|given| given.0 == "n" && given.1 != n);
-                let remark = other_n.map_or(String::new(), |(_, given)| {
-                    format!(" with n={n} instead of {given}, because its replica set has n={n}")
-                });
-                return Ok(Some(format!("created bucket '{name}'{remark}")));
-            }
+            Ok(created) => return Ok(Some(created_text(&created, properties))),
             Err(error) => {
                 // Another client may have created it in the meantime.
                 existing = describe(client, name).await?;
@@ -414,6 +407,17 @@ pub async fn create_bucket(
     Ok((!is_same).then(|| format!("bucket '{name}' exists with other properties, and keeps them")))
 }
 
+/// Says that a bucket was created, and whether its `n` differs from the one in `properties`.
+fn created_text(created: &BucketDescription, properties: &[(String, String)]) -> String {
+    let (name, n) = (&created.name, created.n.to_string());
+    match properties.iter().find(|(property, _)| property == "n") {
+        Some((_, given)) if *given != n => {
+            format!("created bucket '{name}' (n={n} instead of {given})")
+        }
+        _ => format!("created bucket '{name}'"),
+    }
+}
+
 /// Whether these are the properties of a linearizable bucket.
 fn is_linearizable(properties: &[(String, String)]) -> bool {
     let mut all = properties.iter();
@@ -428,7 +432,7 @@ async fn create_reduced(
     client: &Client,
     missing: &BucketDescription,
     properties: &[(String, String)],
-    mut error: Error,
+    error: Error,
 ) -> Result<String, Error> {
     let is_final = |error: &Error| {
         matches!(
@@ -444,22 +448,25 @@ async fn create_reduced(
     // These depend on the nodes of the cluster. `n` is given up last, because it applies to all
     // buckets of the replica set.
     let placement = ["n", "r", "w", "pr", "pw", "dw"];
+    let mut last = None;
     for omitted in [&placement[1..], &placement] {
         let kept = properties.iter().map(|(name, text)| (&**name, &**text));
         let kept = kept.filter(|(name, _)| !omitted.contains(name));
         let changes = changes_of(kept).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
-            Ok(_) => {
+            Ok(created) => {
                 return Ok(format!(
-                    "created bucket '{name}' with the cluster's defaults for {}, because the given \
-                     ones were refused: {error}",
+                    "{} with the cluster's defaults for {}, because the given ones were refused: \
+                     {error}",
+                    created_text(&created, properties),
                     omitted.join(", ")
                 ));
             }
-            Err(again) if is_final(&again) => error = again,
+            Err(again) if is_final(&again) => last = Some(again),
             Err(again) => return Err(again),
         }
     }
+    let error = last.unwrap_or(error);
     let has_kind = given("kind").is_none_or(|(_, kind)| *kind == missing.kind);
     if !has_kind || given("regions").is_some() || is_linearizable(properties) {
         return Err(error);

@@ -74,7 +74,7 @@ impl Transition<'_> {
         concerns.extend(plan.single_copy());
         concerns.extend(plan.moved_home());
         concerns.extend(plan.needed_regions());
-        concerns.extend(plan.needed_regions_meanwhile());
+        concerns.extend(plan.needed_regions_meanwhile(self.next));
         plan.concerns = concerns;
         plan
     }
@@ -228,9 +228,10 @@ impl SetPlan {
     }
 
     /// Warns if the set keeps none of its regions, so that joint quorums span the old and new ones.
-    fn needed_regions_meanwhile(&self) -> Option<String> {
+    fn needed_regions_meanwhile(&self, next: &Layout) -> Option<String> {
         let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
-        let moves = !before.is_empty() && !after.is_empty();
+        // The nodes of a region that leaves the cluster may be declared dead.
+        let moves = before.iter().any(|region| next.machines(region) > 0) && !after.is_empty();
         (moves && before.iter().all(|region| !after.contains(region))).then(|| {
             format!(
                 "Until the change is over, writes of replica set {} need both {} and {}.",
