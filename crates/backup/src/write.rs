@@ -313,13 +313,19 @@ fn creation(changes: PropertyChanges) -> BucketAction {
 /// The text is a part of a sentence, and has the command that creates the bucket.
 #[must_use]
 pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> String {
-    let set = properties.iter().find(|(name, _)| name == "replica_set");
-    let set = set.map_or(String::new(), |(_, set)| format!(" --replica-set '{set}'"));
+    let set = property(properties, "replica_set");
+    let set = set.map_or(String::new(), |set| format!(" --replica-set '{set}'"));
     format!(
         "Add a node in one of its regions, or allow other regions with `quorate bucket create \
          {name} --regions REGIONS{set}{}`",
         flags_of(properties)
     )
+}
+
+/// The value of the property with this name.
+fn property<'a>(properties: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let found = properties.iter().find(|(given, _)| given == name);
+    found.map(|(_, text)| text.as_str())
 }
 
 /// The flags of `quorate bucket create` that the keys of a bucket need, each after a space.
@@ -334,13 +340,13 @@ fn flags_of(properties: &[(String, String)]) -> String {
 /// Adds the remedy to the error, if the replica set of a bucket refuses it. The set may have gained
 /// a region since the backup.
 fn with_set_remedy(error: Error, name: &str, properties: &[(String, String)]) -> Error {
-    let given = |wanted: &str| properties.iter().find(|(name, _)| name == wanted);
-    let (Some((_, set)), Some(Refusal::Conflict(why))) =
-        (given("replica_set"), internal::refusal(&error))
-    else {
+    let (Some(set), Some(Refusal::Conflict(why))) = (
+        property(properties, "replica_set"),
+        internal::refusal(&error),
+    ) else {
         return error;
     };
-    let regions = given("regions").map_or("all regions", |(_, regions)| regions.as_str());
+    let regions = property(properties, "regions").unwrap_or("all regions");
     internal::invalid_request(format!(
         "bucket '{name}' was in the replica set '{set}' in {regions}, and cannot be created so \
          ({why}). To choose its set and regions, first run `quorate bucket create {name} \
@@ -410,8 +416,8 @@ pub async fn create_bucket(
 /// Says that a bucket was created, and whether its `n` differs from the one in `properties`.
 fn created_text(created: &BucketDescription, properties: &[(String, String)]) -> String {
     let (name, n) = (&created.name, created.n.to_string());
-    match properties.iter().find(|(property, _)| property == "n") {
-        Some((_, given)) if *given != n => {
+    match property(properties, "n") {
+        Some(given) if given != n => {
             format!("created bucket '{name}' (n={n} instead of {given})")
         }
         _ => format!("created bucket '{name}'"),
@@ -440,13 +446,12 @@ async fn create_reduced(
             Some(Refusal::Impossible(_) | Refusal::NotAllowed(_))
         )
     };
-    let given = |wanted: &str| properties.iter().find(|(name, _)| name == wanted);
     if !is_final(&error) {
         return Err(error);
     }
     let name = &missing.name;
-    // These depend on the nodes of the cluster. `n` is given up last, because it applies to all
-    // buckets of the replica set.
+    // These depend on the nodes of the cluster. The first retry keeps `n`, because `n` applies to
+    // all buckets of the replica set.
     let placement = ["n", "r", "w", "pr", "pw", "dw"];
     let mut last = None;
     for omitted in [&placement[1..], &placement] {
@@ -467,8 +472,8 @@ async fn create_reduced(
         }
     }
     let error = last.unwrap_or(error);
-    let has_kind = given("kind").is_none_or(|(_, kind)| *kind == missing.kind);
-    if !has_kind || given("regions").is_some() || is_linearizable(properties) {
+    let has_kind = property(properties, "kind").is_none_or(|kind| kind == missing.kind);
+    if !has_kind || property(properties, "regions").is_some() || is_linearizable(properties) {
         return Err(error);
     }
     Ok(format!(

@@ -78,8 +78,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
     let silent = progress.waits_for();
     if silent.len() > 1 {
         remark(&format!(
-            "Start these nodes again, or repair the network. Only if they are gone for good, let \
-             the change go on without them: quorate cluster dead {}",
+            "Restart these nodes, or repair the network. Declare the nodes dead only if they are \
+             permanently lost: quorate cluster dead {}",
             silent.join(" ")
         ));
     } else if !silent.is_empty() {

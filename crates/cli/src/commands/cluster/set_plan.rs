@@ -74,7 +74,7 @@ impl Transition<'_> {
         concerns.extend(plan.single_copy());
         concerns.extend(plan.moved_home());
         concerns.extend(plan.needed_regions());
-        concerns.extend(plan.needed_regions_meanwhile(self.next));
+        concerns.extend(plan.joint_quorums(self.next));
         plan.concerns = concerns;
         plan
     }
@@ -228,13 +228,14 @@ impl SetPlan {
     }
 
     /// Warns if the set keeps none of its regions, so that joint quorums span the old and new ones.
-    fn needed_regions_meanwhile(&self, next: &Layout) -> Option<String> {
+    fn joint_quorums(&self, next: &Layout) -> Option<String> {
         let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
-        // The nodes of a region that leaves the cluster may be declared dead.
+        // Skip the warning if all old regions leave the cluster, because their nodes may be dead.
         let moves = before.iter().any(|region| next.machines(region) > 0) && !after.is_empty();
         (moves && before.iter().all(|region| !after.contains(region))).then(|| {
             format!(
-                "Until the change is over, writes of replica set {} need both {} and {}.",
+                "Until the change completes, writes to replica set {} need quorums in both the old \
+                 regions ({}) and the new regions ({}).",
                 self.after.name,
                 before.join(","),
                 after.join(",")
@@ -425,9 +426,12 @@ pub(super) mod tests {
         let text = plan_text(named, Some(to(3, &["eu", "us"], "us")));
         assert_says(&text, &["moves from eu to us", "without region eu or us"]);
         assert!(!text.contains("Redis"), "{text}");
-        assert!(!text.contains("Until the change is over"), "{text}");
+        assert!(!text.contains("Until the change completes"), "{text}");
         let moved = plan_text(shop(3), Some(to(3, &["us"], "us")));
-        let parts = ["Region eu leaves replica set shop", "need both eu and us."];
+        let parts = [
+            "Region eu leaves replica set shop",
+            "both the old regions (eu) and the new regions (us).",
+        ];
         assert_says(&moved, &parts);
     }
 
