@@ -73,6 +73,7 @@ pub use host_stats::{HostStats, PeerLink};
 pub use levels::{
     LEVELS, LevelContent, Levels, TEST_LEVELS, newest as newest_level, unknown as unknown_level,
 };
+pub use membership::next_layout::{ComputedLayout, LayoutJob};
 pub use node::{Inspector, Node};
 pub use small_map::SmallMap;
 pub use time::Time;

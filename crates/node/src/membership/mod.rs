@@ -1,6 +1,7 @@
 //! Rebalancing after a topology change: the nodes choose a new ring layout, copy their data, and
 //! retire the old layout.
 //!
+//! - `next_layout` computes the layout that an operator applies.
 //! - `paxos` chooses the next layout, by a vote of the nodes.
 //! - This file stores new layouts, and bootstraps this node's vnodes.
 //! - `cleanup` deletes the data of vnodes that this node no longer holds.
@@ -44,6 +45,7 @@
 
 pub(crate) mod cleanup;
 mod erasure;
+pub(crate) mod next_layout;
 pub(crate) mod paxos;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +60,7 @@ use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::context::NodeContext;
 use crate::membership::erasure::Erasure;
+use crate::membership::next_layout::ComputedLayout;
 use crate::membership::paxos::Proposer;
 use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
@@ -87,6 +90,8 @@ pub(crate) struct Membership {
     found_on_disk: Option<BTreeSet<VnodeId>>,
     /// The replica sets that have a marker for erasure, in the latest layouts.
     erasures: BTreeMap<ReplicaSetId, Erasure>,
+    /// The latest layout that the driver has computed.
+    computed: Option<ComputedLayout>,
     /// What this node has promised in the vote on the next layout.
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.

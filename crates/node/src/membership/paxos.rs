@@ -32,6 +32,7 @@ use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext};
 use crate::levels::newest;
 use crate::membership::Membership;
+use crate::membership::next_layout::LayoutJob;
 use crate::replica::rows::meta;
 use crate::time::Time;
 
@@ -347,13 +348,15 @@ impl Membership {
             )));
         }
         let layout = match apply.level {
-            None => newest.next_altered(apply.nodes.clone(), &apply.alterations),
+            None => self.next_layout(LayoutJob::new(newest, apply)),
             Some(level) => {
                 check_upgrade(cx, known, apply, level)?;
-                newest.next_at_level(level)
+                newest
+                    .next_at_level(level)
+                    .map_err(|error| error.to_string())
             }
         };
-        let layout = layout.map_err(|error| Refusal::Impossible(error.to_string()))?;
+        let layout = layout.map_err(Refusal::Impossible)?;
         cx.buckets.check_alterations(&apply.alterations, &layout)?;
         let dead = apply.dead.clone();
         if let Some(node) = dead.iter().find(|n| known.node(**n).is_none()) {

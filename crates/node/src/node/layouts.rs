@@ -15,11 +15,12 @@ use quorate_ring::NodeId;
 use quorate_storage::Batch;
 use rand::RngCore;
 
-use crate::api::Event;
+use crate::api::{Event, Input};
 use crate::cluster::layouts::Layouts;
 use crate::context::{ReplyTo, Waiter};
 use crate::coordinator::RequestKind;
 use crate::levels::newest;
+use crate::membership::next_layout::{ComputedLayout, LayoutJob};
 use crate::node::Node;
 use crate::replica::rows::meta;
 
@@ -219,6 +220,26 @@ impl Node {
     }
 
     // ---- As the proposer ----
+
+    /// The computation that this input needs, if it applies a layout that is not cached.
+    ///
+    /// The driver should run the job on another thread, and call [`Node::cache_layout`], before it
+    /// passes on the input. Otherwise the node computes the layout, and serves nothing meanwhile.
+    #[must_use]
+    pub fn layout_job(&self, input: &Input) -> Option<LayoutJob> {
+        let Input::Request(_, _, Request::Apply(apply)) = input else {
+            return None;
+        };
+        let newest = self.membership.latest_layouts(&self.cx).newest();
+        let needs_placement = apply.level.is_none() && apply.version == newest.version() + 1;
+        let job = needs_placement.then(|| LayoutJob::new(newest, apply))?;
+        self.membership.cached_layout(&job).is_none().then_some(job)
+    }
+
+    /// Caches the result of a [`LayoutJob`]. It replaces the previous result.
+    pub fn cache_layout(&mut self, computed: ComputedLayout) {
+        self.membership.cache_layout(computed);
+    }
 
     /// Proposes a layout that a client applies.
     pub(crate) fn begin_apply(

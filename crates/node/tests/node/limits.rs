@@ -37,6 +37,25 @@ fn the_number_of_metadata_pairs_is_limited() {
     assert_says(&why, "a name in the metadata is empty");
 }
 
+#[test]
+fn a_node_uses_a_computed_layout_only_for_the_same_inputs() {
+    let mut c = Cluster::with_room(3, 1, calm());
+    let input = |request| Input::Request(Caller(1), Header::default(), request);
+    let node = &mut c.nodes[0];
+    assert!(node.layout_job(&input(layout_of(3, 0..5, &[]))).is_none());
+    // An error is cached, too. Otherwise the driver would repeat the job forever.
+    for (nodes, is_valid) in [(0..0, false), (0..5, true)] {
+        let input = input(layout_of(2, nodes, &[]));
+        let job = node.layout_job(&input).expect("the layout is not cached");
+        node.cache_layout(job.run());
+        assert!(node.layout_job(&input).is_none());
+        assert_eq!(node.accepts_layouts_of(&input), is_valid);
+    }
+    c.ask(0, layout_of(2, 0..4, &[]));
+    c.settle();
+    assert_eq!(c.nodes[0].layouts().newest().nodes().len(), 4);
+}
+
 /// The driver connects to the nodes of a new layout. Before that, it asks whether the node would
 /// accept the layout.
 #[test]

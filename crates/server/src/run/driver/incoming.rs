@@ -71,7 +71,7 @@ impl Driver {
                 let node = *node;
                 self.liveness.on_answer(id, request);
                 if let Some(message) = self.relayed.take_answer(message) {
-                    self.defer_until_connected(Input::Message(node, message));
+                    self.input_when_ready(Input::Message(node, message));
                 }
             }
             (
@@ -103,7 +103,7 @@ impl Driver {
                     return;
                 }
                 let message = Message::Replica(request, header, body);
-                self.defer_until_connected(Input::Message(node, message));
+                self.input_when_ready(Input::Message(node, message));
             }
             (
                 Direction::Accepted(Identity::Node(node)),

@@ -12,11 +12,14 @@
 
 use std::collections::BTreeSet;
 use std::collections::{HashMap, VecDeque};
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_gossip::Member;
-use quorate_node::{Caller, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level};
+use quorate_node::{
+    Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level,
+};
 use quorate_notify::Backlogs;
 use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
@@ -25,6 +28,7 @@ use quorate_transport::{Endpoint, Timers};
 use quorate_trust::CertificateHandle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep_until};
 
 use super::access::Access;
@@ -164,6 +168,10 @@ pub(crate) struct Driver {
     extra_peers: SmallMap<NodeId, (NodeSpec, Instant)>,
     /// The other nodes of the cluster according to gossip, including nodes in no layout.
     gossip_members: Vec<Member>,
+    /// The computation of a layout, if one runs.
+    layout_job: JoinSet<ComputedLayout>,
+    /// Requests that apply a layout, held back until that computation ends.
+    awaiting_layout: Vec<Input>,
     /// Messages with a new layout, held back until the nodes in the first field are connected, or
     /// until the given time.
     deferred: Vec<(BTreeSet<NodeId>, Instant, Input)>,
@@ -232,6 +240,8 @@ impl Driver {
             peers: SmallMap::new(),
             extra_peers: SmallMap::new(),
             gossip_members: Vec::new(),
+            layout_job: JoinSet::new(),
+            awaiting_layout: Vec::new(),
             deferred: Vec::new(),
             is_roster_stale: false,
             pending: PendingRequests::default(),
@@ -275,6 +285,10 @@ impl Driver {
             let has_work = self.has_requests_to_begin() || !needs_events;
             tokio::select! {
                 biased;
+                Some(ended) = self.layout_job.join_next() => {
+                    let computed = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+                    self.on_computed_layout(computed);
+                }
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "the event queue is closed while the node runs");

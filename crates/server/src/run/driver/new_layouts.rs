@@ -1,9 +1,10 @@
-//! New layouts: the driver connects to the new nodes of a layout before the core uses that layout.
+//! New layouts: the driver computes a layout on another thread, and connects to its new nodes,
+//! before the core uses that layout.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use quorate_node::Input;
+use quorate_node::{ComputedLayout, Input};
 use quorate_protocol::{
     LayoutReply, LayoutRequest, LiveLayouts, Message, ReplicaReply, ReplicaRequest, Request,
 };
@@ -16,10 +17,30 @@ use super::roster::EXTRA_PEER_TIME;
 const DEFER_TIME_MAX: Duration = Duration::from_millis(500);
 
 impl Driver {
+    /// Passes an input to the core. If it applies a layout, it is held back until that layout is
+    /// computed. Only one computation runs at a time, because it may need a gigabyte of memory.
+    pub(super) fn input_when_ready(&mut self, input: Input) {
+        let Some(job) = self.node.layout_job(&input) else {
+            return self.defer_until_connected(input);
+        };
+        if self.layout_job.is_empty() {
+            self.layout_job.spawn_blocking(|| job.run());
+        }
+        self.awaiting_layout.push(input);
+    }
+
+    /// Passes on the inputs that have waited for this layout. The others begin their computation.
+    pub(super) fn on_computed_layout(&mut self, computed: ComputedLayout) {
+        self.node.cache_layout(computed);
+        for input in std::mem::take(&mut self.awaiting_layout) {
+            self.input_when_ready(input);
+        }
+    }
+
     /// Passes an input to the core. If it contains a newer layout with nodes that are not connected
     /// yet, the input is held back until they are. Once the core knows the layout, writes must
     /// reach these nodes, and pending writes would fail without a connection.
-    pub(super) fn defer_until_connected(&mut self, input: Input) {
+    fn defer_until_connected(&mut self, input: Input) {
         let now = Instant::now();
         let mut missing = BTreeSet::new();
         if let Some((version, nodes)) = newest_layout_in(&input)

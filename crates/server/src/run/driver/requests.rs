@@ -332,7 +332,7 @@ impl Driver {
             self.outputs.push(Output::Answer(caller, refused));
             return;
         }
-        self.defer_until_connected(Input::Request(caller, header, request));
+        self.input_when_ready(Input::Request(caller, header, request));
     }
 
     pub(super) fn answer(&mut self, caller: Caller, mut answer: Answer) {
