@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Answer, ApplyLayout, BootstrapThrottle, ClusterStatus, KnownLayouts, Repair, Repaired, Request,
+    TIMEOUT_DEFAULT,
 };
-use quorate_ring::{Layout, NodeSpec};
+use quorate_ring::{Layout, MAX_NODES, NodeSpec};
 use tokio::task::JoinSet;
 
 use crate::client::{Client, ClusterView};
@@ -18,6 +19,10 @@ use crate::requests::unexpected;
 
 /// How long [`Client::ready`] waits for further nodes. A node that is up answers much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The timeout of [`Client::apply_layout`] grows by this for each node of the layout, because the
+/// computation of a large layout takes seconds.
+const APPLY_TIME_PER_NODE: Duration = Duration::from_millis(200);
 
 /// The failovers and failbacks of a client.
 #[derive(Clone, Copy, Debug, Default)]
@@ -192,7 +197,12 @@ impl Client {
     /// Refused if the layout has changed in the meantime, if another change is in progress, or if
     /// this change is not allowed. If the outcome is unknown, [`Client::layouts`] shows it.
     pub async fn apply_layout(&self, apply: ApplyLayout) -> Result<u64, Error> {
-        match self.call(Request::Apply(Box::new(apply)), None).await? {
+        let computation = APPLY_TIME_PER_NODE * apply.nodes.len().min(MAX_NODES) as u32;
+        let request = Request::Apply(Box::new(apply));
+        match self
+            .call(request, Some(TIMEOUT_DEFAULT + computation))
+            .await?
+        {
             Answer::Applied(version) => Ok(version),
             other => Err(unexpected(&other, true)),
         }

@@ -1,5 +1,5 @@
 //! Requests that a node must reject: values with too much metadata, and layouts that are not
-//! acceptable.
+//! acceptable. Also what the driver asks about a layout before it passes it on.
 
 use quorate_node::{Caller, Input};
 use quorate_protocol::{

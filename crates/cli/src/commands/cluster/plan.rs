@@ -1,12 +1,13 @@
 //! `quorate cluster plan`: shows the staged changes, and how much data they would move.
 
 use std::collections::BTreeSet;
+use std::panic::resume_unwind;
 use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_protocol::{ApplyLayout, ClusterStatus, LiveLayouts, NamedSet};
 use quorate_report::{LayoutPlan, Machines, PlannedNode, apply_staged, group_in_order};
-use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
@@ -87,6 +88,18 @@ pub(super) struct StagedPlan {
     is_direct: bool,
 }
 
+/// Computes the next layout on another thread. That may take seconds, and the client's connections
+/// need this thread meanwhile.
+pub(super) async fn next_layout(
+    current: &Layout,
+    apply: &ApplyLayout,
+) -> Result<Layout, LayoutError> {
+    let (current, apply) = (current.clone(), apply.clone());
+    tokio::task::spawn_blocking(move || current.next_altered(apply.nodes, &apply.alterations))
+        .await
+        .unwrap_or_else(|error| resume_unwind(error.into_panic()))
+}
+
 /// Reads the staged changes and calculates their effect.
 pub(super) async fn planned(
     client: &Client,
@@ -115,7 +128,7 @@ pub(super) async fn planned(
     staged.check_sets_exist(&known.sets)?;
     let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
     let reverted = revert_stranded_sets(&known, &mut apply);
-    let next = current.next_altered(apply.nodes.clone(), &apply.alterations);
+    let next = next_layout(&current, &apply).await;
     let next = next.map_err(|error| {
         Failure::new(format!(
             "the staged changes do not result in a valid layout: {error}. Remove some of them with \

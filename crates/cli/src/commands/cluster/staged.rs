@@ -15,6 +15,7 @@ use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
 use super::machines::named_now;
+use super::plan::next_layout;
 use super::set_plan::impossible_quorum;
 use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
@@ -199,7 +200,7 @@ impl Staged {
             merged.push((name, change));
         }
         let apply = apply_staged(&staged.changes, current).map_err(Failure::new)?;
-        let next = current.next_altered(apply.nodes, &apply.alterations);
+        let next = next_layout(current, &apply).await;
         let next = next.map_err(|error| {
             Failure::new(format!(
                 "the result is not a valid layout: {error}; nothing was staged"

@@ -169,9 +169,9 @@ pub(crate) struct Driver {
     /// The other nodes of the cluster according to gossip, including nodes in no layout.
     gossip_members: Vec<Member>,
     /// The computation of a layout, if one runs.
-    layout_job: JoinSet<ComputedLayout>,
-    /// Requests that apply a layout, held back until that computation ends.
-    awaiting_layout: Vec<Input>,
+    layout_task: JoinSet<ComputedLayout>,
+    /// Requests that apply a layout, and since when they wait for that computation.
+    held_applies: Vec<(Instant, Input)>,
     /// Messages with a new layout, held back until the nodes in the first field are connected, or
     /// until the given time.
     deferred: Vec<(BTreeSet<NodeId>, Instant, Input)>,
@@ -240,8 +240,8 @@ impl Driver {
             peers: SmallMap::new(),
             extra_peers: SmallMap::new(),
             gossip_members: Vec::new(),
-            layout_job: JoinSet::new(),
-            awaiting_layout: Vec::new(),
+            layout_task: JoinSet::new(),
+            held_applies: Vec::new(),
             deferred: Vec::new(),
             is_roster_stale: false,
             pending: PendingRequests::default(),
@@ -285,9 +285,10 @@ impl Driver {
             let has_work = self.has_requests_to_begin() || !needs_events;
             tokio::select! {
                 biased;
-                Some(ended) = self.layout_job.join_next() => {
+                Some(ended) = self.layout_task.join_next() => {
                     let computed = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                    self.on_computed_layout(computed);
+                    self.node.cache_layout(computed);
+                    self.release_held_applies();
                 }
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
@@ -554,6 +555,7 @@ impl Driver {
         self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);
         self.admit_all();
         self.input(Input::Drain);
+        self.release_held_applies();
         for id in self.connections.clients().collect::<Vec<_>>() {
             let _ = self.send_frame(id, Message::STOPPING.encode());
         }

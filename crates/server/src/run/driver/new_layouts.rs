@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use quorate_node::{ComputedLayout, Input};
+use quorate_node::Input;
 use quorate_protocol::{
-    LayoutReply, LayoutRequest, LiveLayouts, Message, ReplicaReply, ReplicaRequest, Request,
+    Answer, LayoutReply, LayoutRequest, LiveLayouts, Message, Refusal, ReplicaReply,
+    ReplicaRequest, Request,
 };
 use quorate_ring::{NodeId, NodeSpec};
 
 use super::Driver;
+use super::incoming::deduct_queue_time;
 use super::roster::EXTRA_PEER_TIME;
 
 /// How long a new layout is held back until its new nodes are connected.
@@ -20,20 +22,28 @@ impl Driver {
     /// Passes an input to the core. If it applies a layout, it is held back until that layout is
     /// computed. Only one computation runs at a time, because it may need a gigabyte of memory.
     pub(super) fn input_when_ready(&mut self, input: Input) {
-        let Some(job) = self.node.layout_job(&input) else {
+        // A draining node refuses the request without a computation.
+        let is_draining = self.stop_deadline.is_some();
+        let Some(job) = self.node.layout_job(&input).filter(|_| !is_draining) else {
             return self.defer_until_connected(input);
         };
-        if self.layout_job.is_empty() {
-            self.layout_job.spawn_blocking(|| job.run());
+        if self.layout_task.is_empty() {
+            self.layout_task.spawn_blocking(|| job.run());
         }
-        self.awaiting_layout.push(input);
+        self.held_applies.push((Instant::now(), input));
     }
 
-    /// Passes on the inputs that have waited for this layout. The others begin their computation.
-    pub(super) fn on_computed_layout(&mut self, computed: ComputedLayout) {
-        self.node.cache_layout(computed);
-        for input in std::mem::take(&mut self.awaiting_layout) {
-            self.input_when_ready(input);
+    /// Submits the held requests again, unless their clients are gone or their time is over.
+    pub(super) fn release_held_applies(&mut self) {
+        for (since, mut input) in std::mem::take(&mut self.held_applies) {
+            let Input::Request(caller, header, _) = &mut input else {
+                unreachable!("only requests need a layout job");
+            };
+            if self.pending.contains(*caller) && deduct_queue_time(header, since.elapsed()) {
+                self.input_when_ready(input);
+            } else {
+                self.answer(*caller, Answer::Refused(Refusal::Overloaded));
+            }
         }
     }
 

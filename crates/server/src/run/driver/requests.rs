@@ -93,6 +93,10 @@ impl PendingRequests {
         self.requests.is_empty()
     }
 
+    pub(super) fn contains(&self, caller: Caller) -> bool {
+        self.requests.contains_key(&caller)
+    }
+
     /// Adds a request, and returns the number by which the core knows it.
     fn insert(&mut self, request: PendingRequest) -> Caller {
         self.last_caller += 1;
