@@ -49,7 +49,7 @@ const QUEUE_TARGET: Duration = Duration::from_millis(20);
 const CANDIDATES_MAX: usize = 8;
 /// A queue that sheds is full with this many requests.
 const FULL_QUEUE_REQUESTS: usize = 16;
-/// The longest wait, also with backpressure. A request always keeps half of its timeout.
+/// The longest wait, also with backpressure. A request waits here for half of its timeout at most.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The memory of all queues. Beyond it, requests leave them at once.
 const QUEUED_BYTES_MAX: usize = 32 << 20;

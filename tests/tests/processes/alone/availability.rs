@@ -1,9 +1,12 @@
 //! One of three nodes is killed or paused. The others continue to serve requests without waiting
-//! for it.
+//! for it. A node serves the requests that have waited while it was paused.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
+use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::{Cluster, http, is_ok, wait_until};
 use rustix::process::Signal;
 
@@ -147,6 +150,33 @@ async fn time_while_hung(
         }
     }
     shortest
+}
+
+/// The test pauses the node ten times, because only some pauses catch a request in its queue.
+#[test]
+fn a_stall_of_a_node_without_overload_sheds_no_request() {
+    let _alone = super::ALONE.blocking_lock();
+    let mut cluster = Cluster::start(1);
+    cluster.ok(&["put", "b", "k", "v"]);
+    let (url, ended) = (cluster.url(1, "b", "k"), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&ended);
+        for _ in 0..32 {
+            scope.spawn(|| {
+                let agent = http();
+                while !ended.load(Ordering::Relaxed) {
+                    let mut answer = agent.get(&url).call().expect("an answer");
+                    assert_eq!(answer.body_mut().read_to_string().expect("a body"), "v");
+                }
+            });
+        }
+        for _ in 0..10 {
+            thread::sleep(Duration::from_millis(100));
+            cluster.node(1).signal(Signal::STOP);
+            thread::sleep(Duration::from_millis(600));
+            cluster.node(1).signal(Signal::CONT);
+        }
+    });
 }
 
 #[tokio::test]

@@ -15,12 +15,6 @@ use crate::observe::metrics::{Operation, Report as _};
 use crate::run::event::ConnectionId;
 use crate::run::peers::gossip;
 
-/// A client request that waited this long for the event loop is refused. This node is overloaded
-/// then, and another node may handle the request at once. With a much shorter limit, one slow sync
-/// or a burst would cause refusals of requests that could finish in time. With a much longer limit,
-/// clients would have given up before their answers arrive.
-const QUEUE_TIME_MAX: Duration = Duration::from_millis(500);
-
 /// A longer sync is a write stall, which counts as overload.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
 
@@ -68,8 +62,6 @@ pub(super) struct NewRequest {
     request: Request,
     /// When it arrived.
     since: Instant,
-    /// How long it may wait in all. `None` if it is exempt from admission control.
-    wait_max: Option<Duration>,
     is_from_frontend: bool,
 }
 
@@ -185,7 +177,7 @@ impl Driver {
         &mut self,
         answer_to: AnswerTo,
         origin: Origin,
-        header: Header,
+        mut header: Header,
         request: Request,
         since: Instant,
     ) {
@@ -208,12 +200,15 @@ impl Driver {
             permit: None,
         });
         let demand = Demand::of(origin.flow, &header, &request).filter(|_| !is_own);
+        if demand.is_some() && header.timeout_ms == 0 {
+            // The wait counts against the default timeout, too.
+            header.timeout_ms = self.node.default_timeout().as_millis() as u32;
+        }
         let new = NewRequest {
             caller,
             header,
             request,
             since,
-            wait_max: demand.map(|_| QUEUE_TIME_MAX),
             is_from_frontend,
         };
         let Some(demand) = demand else {
@@ -232,7 +227,7 @@ impl Driver {
                 return;
             };
             match verdict {
-                Verdict::Admitted((queued_at, mut new), permit) => {
+                Verdict::Admitted((queued_at, new), permit) => {
                     let pending = self.pending.requests.get_mut(&new.caller);
                     let Some(pending) = pending.filter(|one| !one.answer_to.is_abandoned()) else {
                         self.pending.admission.cancel(permit);
@@ -242,7 +237,6 @@ impl Driver {
                     pending.permit = Some(permit);
                     let waited = now.since(queued_at);
                     self.metrics.work.admission_delay_seconds.0.count_us(waited);
-                    new.wait_max = Some(waited + QUEUE_TIME_MAX);
                     self.begin(new);
                     self.new_work_time = self.new_work_time.saturating_sub(self.now().since(now));
                 }
@@ -307,22 +301,15 @@ impl Driver {
         })
     }
 
-    /// Passes a request to the core, unless it has waited too long.
+    /// Passes a request to the core, unless its timeout has expired or the response memory is full.
     fn begin(&mut self, new: NewRequest) {
         let NewRequest {
             caller,
             mut header,
             request,
             since,
-            wait_max,
             is_from_frontend,
         } = new;
-        let waited = since.elapsed();
-        let is_late = wait_max.is_some_and(|most| waited > most);
-        if wait_max.is_some() && header.timeout_ms == 0 {
-            // The wait counts against the default timeout, too.
-            header.timeout_ms = self.node.default_timeout().as_millis() as u32;
-        }
         // Values stay in memory until their clients have received them. So refuse a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
@@ -330,7 +317,7 @@ impl Driver {
         header.uses_response_memory = is_from_frontend && is_get;
         let read_bytes = self.node.storage().read_bytes_in_use();
         let is_memory_full = header.uses_response_memory && read_bytes >= response_bytes_max;
-        if is_late || is_memory_full || !deduct_queue_time(&mut header, waited) {
+        if is_memory_full || !deduct_queue_time(&mut header, since.elapsed()) {
             // Nothing was done for this request.
             let refused = Answer::Refused(Refusal::Overloaded);
             self.outputs.push(Output::Answer(caller, refused));
