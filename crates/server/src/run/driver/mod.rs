@@ -439,6 +439,10 @@ impl Driver {
     }
 
     fn input(&mut self, mut input: Input) {
+        debug_assert!(
+            self.layout_job(&input).is_none(),
+            "the event loop must not compute a layout"
+        );
         if let Some(tracer) = &mut self.config.tracer {
             tracer.on_input(&mut input);
         }

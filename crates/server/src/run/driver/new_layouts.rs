@@ -1,10 +1,10 @@
-//! New layouts: the driver computes a layout on another thread, and connects to its new nodes,
-//! before the core uses that layout.
+//! New layouts: before the core uses a layout, the driver first connects to its new nodes, and then
+//! computes it on another thread.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use quorate_node::Input;
+use quorate_node::{Input, LayoutJob};
 use quorate_protocol::{
     Answer, LayoutReply, LayoutRequest, LiveLayouts, Message, Refusal, ReplicaReply,
     ReplicaRequest, Request,
@@ -19,38 +19,10 @@ use super::roster::EXTRA_PEER_TIME;
 const DEFER_TIME_MAX: Duration = Duration::from_millis(500);
 
 impl Driver {
-    /// Passes an input to the core. If it applies a layout, it is held back until that layout is
-    /// computed. Only one computation runs at a time, because it may need a gigabyte of memory.
-    pub(super) fn input_when_ready(&mut self, input: Input) {
-        // A draining node refuses the request without a computation.
-        let is_draining = self.stop_deadline.is_some();
-        let Some(job) = self.node.layout_job(&input).filter(|_| !is_draining) else {
-            return self.defer_until_connected(input);
-        };
-        if self.layout_task.is_empty() {
-            self.layout_task.spawn_blocking(|| job.run());
-        }
-        self.held_applies.push((Instant::now(), input));
-    }
-
-    /// Submits the held requests again, unless their clients are gone or their time is over.
-    pub(super) fn release_held_applies(&mut self) {
-        for (since, mut input) in std::mem::take(&mut self.held_applies) {
-            let Input::Request(caller, header, _) = &mut input else {
-                unreachable!("only requests need a layout job");
-            };
-            if self.pending.contains(*caller) && deduct_queue_time(header, since.elapsed()) {
-                self.input_when_ready(input);
-            } else {
-                self.answer(*caller, Answer::Refused(Refusal::Overloaded));
-            }
-        }
-    }
-
     /// Passes an input to the core. If it contains a newer layout with nodes that are not connected
     /// yet, the input is held back until they are. Once the core knows the layout, writes must
     /// reach these nodes, and pending writes would fail without a connection.
-    fn defer_until_connected(&mut self, input: Input) {
+    pub(super) fn input_when_ready(&mut self, input: Input) {
         let now = Instant::now();
         let mut missing = BTreeSet::new();
         if let Some((version, nodes)) = newest_layout_in(&input)
@@ -73,7 +45,7 @@ impl Driver {
             }
         }
         if missing.is_empty() {
-            self.input(input);
+            self.input_when_computed(input);
         } else {
             self.deferred.push((missing, now + DEFER_TIME_MAX, input));
         }
@@ -89,7 +61,40 @@ impl Driver {
                     .all(|node| self.connections.is_dialled(*node))
         }) {
             let (.., input) = self.deferred.remove(at);
-            self.input(input);
+            self.input_when_computed(input);
+        }
+    }
+
+    /// Passes an input to the core. If it applies a layout, it is held back until that layout is
+    /// computed. Only one computation runs at a time, because it may need a gigabyte of memory.
+    fn input_when_computed(&mut self, input: Input) {
+        let Some(job) = self.layout_job(&input) else {
+            return self.input(input);
+        };
+        if self.layout_task.is_empty() {
+            self.layout_task.spawn_blocking(|| job.run());
+        }
+        self.held_applies.push((Instant::now(), input));
+    }
+
+    /// The computation that the core would run for this input. A draining node refuses the request
+    /// without a computation.
+    pub(super) fn layout_job(&self, input: &Input) -> Option<LayoutJob> {
+        let job = self.node.layout_job(input);
+        job.filter(|_| self.stop_deadline.is_none())
+    }
+
+    /// Submits the held requests again, unless their clients are gone or their time is over.
+    pub(super) fn release_held_applies(&mut self) {
+        for (since, mut input) in std::mem::take(&mut self.held_applies) {
+            let Input::Request(caller, header, _) = &mut input else {
+                unreachable!("only requests need a layout job");
+            };
+            if self.pending.contains(*caller) && deduct_queue_time(header, since.elapsed()) {
+                self.input_when_computed(input);
+            } else {
+                self.answer(*caller, Answer::Refused(Refusal::Overloaded));
+            }
         }
     }
 }
