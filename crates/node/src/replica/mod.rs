@@ -58,6 +58,8 @@ pub(crate) struct Replica<W> {
     storage: Box<dyn Storage>,
     /// All vnodes with any state in memory.
     vnodes: BTreeMap<VnodeId, Vnode>,
+    /// The vnodes with a corrupt clock whose rebuild has not begun.
+    awaiting_rebuild: BTreeSet<VnodeId>,
     /// The Paxos acceptors of the linearizable vnodes.
     acceptors: BTreeMap<VnodeId, Acceptor>,
     /// Vnodes that may have tombstones to garbage-collect.
@@ -126,6 +128,7 @@ impl<W> Replica<W> {
         let mut replica = Replica {
             storage,
             vnodes,
+            awaiting_rebuild: BTreeSet::new(),
             acceptors: BTreeMap::new(),
             vnodes_with_tombstones: BTreeSet::new(),
             removal_watches: BTreeMap::new(),
@@ -314,9 +317,10 @@ impl<W> Replica<W> {
         if let LoadedDots::Unused = vnode.dots {
             vnode.dots = match VnodeDots::load(&*self.storage, id) {
                 Ok(dots) => LoadedDots::Loaded(Box::new(dots.split_above(self.clock_page_bytes))),
-                Err(StorageError::Corrupt { .. }) => LoadedDots::Unreadable {
-                    is_rebuilding: false,
-                },
+                Err(StorageError::Corrupt { .. }) => {
+                    self.awaiting_rebuild.insert(id);
+                    LoadedDots::Unreadable
+                }
                 Err(error) => return Err(unreadable(&error)),
             };
         }

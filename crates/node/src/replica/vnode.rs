@@ -39,11 +39,8 @@ pub(super) enum LoadedDots {
     #[default]
     Unused,
     Loaded(Box<VnodeDots>),
-    /// The dot clock is corrupt. `is_rebuilding` says whether a job is rebuilding it (see
-    /// `rebuild`).
-    Unreadable {
-        is_rebuilding: bool,
-    },
+    /// The dot clock is corrupt. A job rebuilds it (see `rebuild`).
+    Unreadable,
 }
 
 impl Vnode {
@@ -71,6 +68,6 @@ impl Vnode {
 
     /// Whether the vnode has all the data that it should have, and its clock can be read.
     pub(super) fn is_complete(&self) -> bool {
-        !self.is_incomplete && !matches!(self.dots, LoadedDots::Unreadable { .. })
+        !self.is_incomplete && !matches!(self.dots, LoadedDots::Unreadable)
     }
 }

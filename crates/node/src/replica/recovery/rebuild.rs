@@ -21,7 +21,7 @@ use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
 use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
-use crate::replica::vnode::LoadedDots;
+use crate::replica::vnode::{LoadedDots, Vnode};
 
 /// How far the rebuild of one vnode's clock has come.
 #[derive(Debug)]
@@ -95,21 +95,17 @@ fn add_dots(record: &Record, found: &mut PagedDots) {
 
 impl<W> Replica<W> {
     /// The vnodes whose clocks are corrupt, and are not being rebuilt yet.
-    pub(crate) fn clocks_to_rebuild(&self) -> Vec<VnodeId> {
-        let is_waiting = |dots: &LoadedDots| match dots {
-            LoadedDots::Unreadable { is_rebuilding } => !is_rebuilding,
-            LoadedDots::Unused | LoadedDots::Loaded(_) => false,
-        };
-        let vnodes = self.vnodes.iter();
-        let waiting = vnodes.filter(|(_, vnode)| is_waiting(&vnode.dots));
-        waiting.map(|(id, _)| *id).collect()
+    pub(crate) fn clocks_to_rebuild(&mut self) -> Vec<VnodeId> {
+        // A vnode may have been deleted since, or may have a new clock.
+        let is_corrupt = |vnode: &Vnode| matches!(vnode.dots, LoadedDots::Unreadable);
+        self.awaiting_rebuild
+            .retain(|id| self.vnodes.get(id).is_some_and(is_corrupt));
+        self.awaiting_rebuild.iter().copied().collect()
     }
 
     /// Notes that a job rebuilds the clock of a vnode.
     pub(crate) fn begin_rebuild(&mut self, id: VnodeId) {
-        self.vnode_state(id).dots = LoadedDots::Unreadable {
-            is_rebuilding: true,
-        };
+        self.awaiting_rebuild.remove(&id);
     }
 
     /// Ends a rebuild without a result. The next use of the vnode finds the corrupt clock again.
