@@ -247,6 +247,17 @@ impl Coordinator {
             return;
         };
         timeout.regions = cx.by_region(&shortage.members);
+        if let RequestKind::Write(write) = request
+            && !timeout.timed_out
+        {
+            // Omit regions without a failed replica, because their replies may be in flight.
+            let members = shortage.members.keys();
+            let failed = members.filter(|node| write.has_failed(**node));
+            let regions = Vec::from_iter(failed.map(|node| cx.region_of(*node)));
+            timeout
+                .regions
+                .retain(|one| regions.contains(&one.region.as_str()));
+        }
         if !timeout.regions.is_empty() {
             (timeout.needed, timeout.answered) = (shortage.needed, shortage.answered);
         }

@@ -171,3 +171,16 @@ fn an_unknown_outcome_names_the_region_that_did_not_answer() {
     assert_eq!((timeout.needed, timeout.answered), (2, 1));
     assert_eq!(timeout.regions, us_has(1));
 }
+
+#[test]
+fn a_write_that_fails_early_does_not_name_a_healthy_region() {
+    let (mut c, write) = with_each_quorum();
+    let write = c.ask(0, write);
+    // The replicas in `eu` have not answered when those in `us` are lost.
+    for us in 3..6 {
+        c.unlink(0, us);
+    }
+    let timeout = c.timeout(write);
+    assert!(!timeout.timed_out, "{timeout:?}");
+    assert_eq!(timeout.regions, us_has(0));
+}
