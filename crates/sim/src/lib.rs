@@ -69,8 +69,8 @@ use world::World;
 pub use world::growth::{Costs, Stage};
 
 /// The counts of a workload that keeps its own history.
-const REQUESTS_SENT: &str = "linearizable: sent";
-const REQUESTS_SUCCEEDED: &str = "linearizable: succeeded";
+const REQUESTS_SENT: &str = "request sent";
+const REQUESTS_SUCCEEDED: &str = "request succeeded";
 
 /// The result of one seed.
 #[derive(Clone, Debug)]

@@ -135,7 +135,7 @@ fn seeds_with_alterations_hold() {
 
 #[test]
 fn conditional_writes_have_one_winner_while_the_home_moves() {
-    let sometimes = [&ALTERATIONS[..], &["lock won"][..]].concat();
+    let sometimes = [&ALTERATIONS[..], &["request succeeded"][..]].concat();
     first_seeds_hold(30, &Profile::HOME_MOVES, &sometimes);
 }
 
@@ -245,7 +245,7 @@ fn seeds_with_linearizable_buckets_hold() {
         "LossFound",
         "CorruptionRepaired",
         "corrupt acceptor row",
-        "linearizable: succeeded",
+        "request succeeded",
         "linearizable: condition failed",
         "linearizable: refused",
         "linearizable: unknown",
@@ -257,7 +257,7 @@ fn seeds_with_linearizable_buckets_hold() {
 
 #[test]
 fn linearizable_requests_survive_handovers() {
-    let sometimes = ["restart", "LayoutComplete", "linearizable: succeeded"];
+    let sometimes = ["restart", "LayoutComplete", "request succeeded"];
     first_seeds_hold(12, &Profile::LINEARIZABLE_HANDOVERS, &sometimes);
 }
 
@@ -269,7 +269,7 @@ fn linearizable_requests_succeed_with_a_connected_majority() {
 
 #[test]
 fn linearizable_buckets_survive_moves_and_a_dead_owner() {
-    let sometimes = ["zombie with a majority", "linearizable: succeeded"];
+    let sometimes = ["zombie with a majority", "request succeeded"];
     first_seeds_hold(12, &Profile::LINEARIZABLE_MOVES, &sometimes);
 }
 

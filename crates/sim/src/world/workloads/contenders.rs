@@ -6,6 +6,7 @@
 use quorate_protocol::{Action, Condition, Value};
 
 use super::*;
+use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 12 << CALLER_BITS;
@@ -61,6 +62,7 @@ impl Workload for Contenders {
         let node = self.rng.random_range(0..world.slots.len());
         let request = write_one(put, Options::default());
         self.log.send(world, node, TIMEOUT_MS_MAX, key, (), request);
+        *world.accidents.entry(REQUESTS_SENT).or_default() += 1;
         let gap_us = self.rng.random_range(0..2 * GAP_US);
         world.plan(gap_us, Happening::Begin(CALLERS, client));
     }
@@ -69,7 +71,7 @@ impl Workload for Contenders {
         let sent = self.log.answered(world.now, told.caller, &told.answer);
         let why = match told.answer {
             Answer::Keys(_) if self.won.insert(sent.key.clone()) => {
-                *world.accidents.entry("lock won").or_default() += 1;
+                *world.accidents.entry(REQUESTS_SUCCEEDED).or_default() += 1;
                 return;
             }
             Answer::Keys(_) => "is a second winner".to_owned(),
