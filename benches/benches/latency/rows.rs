@@ -376,6 +376,8 @@ fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mu
         None => run.add("failed", meanwhile.failed()),
     }
     add_latency(&mut run, &meanwhile);
+    // A fault delays about 1 % of the puts, so the p99 is unstable. Their share varies less.
+    run.add("over 100 ms, %", meanwhile.percent_slower_than(100.0));
     let named = 100.0 * named / checks;
     run.aim("`status --check` names the node, %", named, AtLeast(100.0));
     run

@@ -95,6 +95,12 @@ impl Summary {
         (count(429) + count(503)) as f64
     }
 
+    /// The percentage of the successful puts that have taken longer than this.
+    pub(crate) fn percent_slower_than(&self, ms: f32) -> f64 {
+        let slow = self.puts_ms.iter().filter(|took| **took > ms);
+        100.0 * slow.count() as f64 / self.puts_ms.len() as f64
+    }
+
     /// A percentile of the latency of puts. It is infinite if no put has succeeded.
     pub(crate) fn ms(&self, percent: f64) -> f64 {
         let rank = (self.puts_ms.len() as f64 * percent / 100.0) as usize;
