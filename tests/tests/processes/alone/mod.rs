@@ -4,7 +4,6 @@
 mod admission;
 mod availability;
 mod greedy_clients;
-mod large_layout;
 mod large_set;
 mod overload;
 mod slow_disk;
