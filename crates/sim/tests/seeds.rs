@@ -383,6 +383,19 @@ test_mutants! {
         DeferNothing
 }
 
+/// The seed that last caught a mutant after a long search. It is tried first. If a change of the
+/// protocol makes that test slow again, copy the seed that the test prints.
+fn known_seed(mutant: Mutant) -> Option<u64> {
+    match mutant {
+        Mutant::AdoptWithoutTombstones => Some(363),
+        Mutant::KeepDroppedLeaves => Some(80),
+        Mutant::LoseOtherLeaves => Some(631),
+        Mutant::OverwriteCorrupt => Some(491),
+        Mutant::WriteNewAlone => Some(117),
+        _ => None,
+    }
+}
+
 fn is_caught(mutant: Mutant, seeds: u64) {
     let without = mutant.profile();
     let profile = without.clone().with(mutant);
@@ -396,7 +409,8 @@ fn is_caught(mutant: Mutant, seeds: u64) {
                 .is_none()
         })
     };
-    let caught = (0..seeds).find(|seed| !survives(seed));
+    let mut candidates = known_seed(mutant).into_iter().chain(0..seeds);
+    let caught = candidates.find(|seed| !survives(seed));
     println!("{mutant:?} is caught by seed {caught:?}");
     let seed = caught.unwrap_or_else(|| panic!("{mutant:?} survives {seeds} seeds"));
     // The seed must fail because of the mutant, and not for another reason.
