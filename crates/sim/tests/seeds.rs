@@ -130,7 +130,9 @@ const ALTERATIONS: [&str; 6] = [
 fn seeds_with_alterations_hold() {
     let others = ["LayoutOvertaken", "join", "leave", "set chosen"];
     let sometimes = [&ALTERATIONS[..], &others[..]].concat();
-    first_seeds_hold(60, &Profile::ALTERATIONS, &sometimes);
+    // In the first seed, a repair on request outlasts a change that lowers `n`.
+    let seeds = [179_868_332_100_000].into_iter().chain(0..60);
+    hold(seeds.map(|seed| (seed, Profile::ALTERATIONS)), &sometimes);
 }
 
 #[test]

@@ -546,7 +546,10 @@ impl AntiEntropy {
         cx.forget_requests(&Purpose::Exchange(vnode));
         cx.replica.set_peer_seen(vnode, None);
         cx.emit(Event::ExchangeBroken);
-        self.queue_retry(now, (vnode, peer));
+        // A repair on request may name replicas of a retired layout. They would refuse each retry.
+        if cx.is_replica(vnode) && cx.primaries(vnode).contains(&peer) {
+            self.queue_retry(now, (vnode, peer));
+        }
         let cost = Repaired {
             broken: 1,
             ..exchange.cost.clone()

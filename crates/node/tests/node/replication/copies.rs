@@ -2,8 +2,8 @@
 
 use quorate_node::Caller;
 use quorate_protocol::{
-    ApplyLayout, BucketAction, BucketKind, Message, Options, Quorum, Refusal, ReplicaReply,
-    ReplicaRequest, Request,
+    ApplyLayout, BucketAction, BucketKind, MaintenanceRequest, Message, Options, Quorum, Refusal,
+    Repair, ReplicaReply, ReplicaRequest, Request,
 };
 use quorate_ring::{Partition, Replication};
 
@@ -294,4 +294,41 @@ fn a7_a_region_that_has_left_still_answers_reads_of_its_hints() {
     }
     let replies = c.replies_to(0, 3, message);
     assert_matches!(&replies[..], [ReplicaReply::Record(_)]);
+}
+
+#[test]
+fn a_repair_that_outlasts_an_alteration_leaves_no_retries() {
+    let mut c = five_nodes();
+    c.store(0, put(KEY, "v"));
+    let vnode = c.vnode(KEY);
+    begin_alter(&mut c, &default_set(), with_n(2));
+    let first = latest_replicas(&c, &default_set(), KEY)[0];
+    for _ in 0..2_000 {
+        if c.counted(first, "LayoutComplete") == 0 {
+            c.run_for(5 * MS);
+        }
+    }
+    assert_eq!(c.versions(first), (1, Some(2)));
+
+    // The repair begins with three replicas, and waits until the old layout is retired.
+    let partition = vnode.partition.0;
+    let repair = c.ask_within(first, 60_000, Request::Repair(Repair { partition }));
+    let is_of_repair = |e: &Envelope| {
+        let asked = e.as_maintenance().filter(|_| e.from == first);
+        matches!(asked, Some(MaintenanceRequest::Root(root)) if root.vnode == vnode)
+    };
+    for _ in 0..200 {
+        if (0..5).any(|at| c.versions(at) != (2, None)) {
+            c.run_without(100 * MS, is_of_repair);
+        }
+    }
+    assert_eq!(c.versions(first), (2, None));
+    assert_eq!(c.answer_to(repair), None);
+
+    c.run_for(20 * SECOND);
+    assert!(c.answer_to(repair).is_some());
+    let broken = c.total("ExchangeBroken");
+    assert!(broken > 0);
+    c.run_for(5 * SECOND);
+    assert_eq!(c.total("ExchangeBroken"), broken);
 }
