@@ -29,9 +29,11 @@ pub const REPLICAS: usize = 3;
 
 /// The timeout that a node gets for a request. It is shorter than most faults, so that clients
 /// receive errors.
-const TIMEOUT: &str = "1500ms";
-/// How long a client waits for an answer of any kind, including an error.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(2_500);
+const TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The timeout in tests in which no request may fail. A starved machine may delay one for seconds.
+const LONG_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer than the timeout a client waits for an answer of any kind, including an error.
+const ANSWER_MARGIN: Duration = Duration::from_secs(1);
 /// How many contexts a client remembers for one key. It keeps several so that some writes use an
 /// old context.
 const CONTEXTS_KEPT: usize = 4;
@@ -146,8 +148,8 @@ impl Quorums {
         (sure(w, pw), sure(r, pr))
     }
 
-    fn query(self, reads: bool, writes: bool) -> String {
-        let mut query = format!("?timeout={TIMEOUT}&sloppy={}", self.sloppy);
+    fn query(self, timeout: Duration, reads: bool, writes: bool) -> String {
+        let mut query = format!("?timeout={}ms&sloppy={}", timeout.as_millis(), self.sloppy);
         let ((w, r), (pw, pr)) = (self.all, self.primaries);
         for (name, count, wanted) in [
             ("w", w, writes),
@@ -170,6 +172,7 @@ pub struct Client<'a> {
     /// `http://ADDRESS` of each node.
     nodes: Vec<String>,
     agent: Agent,
+    timeout: Duration,
     process: usize,
     contexts: BTreeMap<String, Vec<Observation>>,
     session: Option<Session<String>>,
@@ -182,6 +185,22 @@ impl<'a> Client<'a> {
     /// Creates a client of the nodes 1 to `nodes`. Every client needs its own `process` number.
     #[must_use]
     pub fn new(cluster: &Cluster, nodes: u16, process: usize, recorder: &'a Recorder) -> Self {
+        Client::with_timeout(cluster, nodes, process, recorder, TIMEOUT)
+    }
+
+    /// Like [`Client::new`], with a long timeout. Use it if no request may fail.
+    #[must_use]
+    pub fn patient(cluster: &Cluster, nodes: u16, process: usize, recorder: &'a Recorder) -> Self {
+        Client::with_timeout(cluster, nodes, process, recorder, LONG_TIMEOUT)
+    }
+
+    fn with_timeout(
+        cluster: &Cluster,
+        nodes: u16,
+        process: usize,
+        recorder: &'a Recorder,
+        timeout: Duration,
+    ) -> Self {
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -189,7 +208,7 @@ impl<'a> Client<'a> {
             // Each request gets its own connection. So if the connection is refused, the request
             // was never sent.
             .max_idle_connections(0)
-            .timeout_global(Some(CLIENT_TIMEOUT))
+            .timeout_global(Some(timeout + ANSWER_MARGIN))
             .build();
         Client {
             recorder,
@@ -197,6 +216,7 @@ impl<'a> Client<'a> {
                 .map(|number| format!("http://{}", cluster.address(number)))
                 .collect(),
             agent: config.into(),
+            timeout,
             process,
             contexts: BTreeMap::new(),
             // Every other client does all its operations within a session.
@@ -286,7 +306,7 @@ impl<'a> Client<'a> {
 
     fn get(&mut self, node: usize, key: &str, quorums: Quorums) -> Operation {
         let mut op = self.begin(node, key, Kind::Get(Vec::new()), quorums);
-        let url = self.url(node, key, &quorums.query(true, false));
+        let url = self.url(node, key, &quorums.query(self.timeout, true, false));
         let answer = self.within(key, self.agent.get(&url)).call();
         let received = answer.as_ref().ok().map(status_and_token);
         // A failed get proves nothing about any value.
@@ -332,7 +352,11 @@ impl<'a> Client<'a> {
         quorums: Quorums,
     ) -> Operation {
         let mut op = self.begin(node, key, Kind::Put, quorums);
-        let url = self.url(node, key, &quorums.query(condition.is_some(), true));
+        let url = self.url(
+            node,
+            key,
+            &quorums.query(self.timeout, condition.is_some(), true),
+        );
         let mut request = self.within(key, self.agent.put(&url));
         let knows_key = |session: &Session<String>| session.told(key).is_some();
         if let Some(seen) = &seen {
@@ -376,7 +400,11 @@ impl<'a> Client<'a> {
         quorums: Quorums,
     ) -> Operation {
         let mut op = self.begin(node, key, Kind::Delete, quorums);
-        let url = self.url(node, key, &quorums.query(seen.is_none(), true));
+        let url = self.url(
+            node,
+            key,
+            &quorums.query(self.timeout, seen.is_none(), true),
+        );
         let mut request = self.within(key, self.agent.delete(&url));
         if let Some(seen) = &seen {
             request = request.header("Quorate-Context", &seen.context);
