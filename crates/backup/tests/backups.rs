@@ -487,6 +487,7 @@ async fn an_interrupted_backup_is_continued_while_nodes_fail() {
         } => {}
     }
     assert!(destination.backups().await.is_empty());
+    let first_file = destination.files().into_keys().next().unwrap();
     client
         .bucket("large")
         .put("new", "after the beginning")
@@ -495,9 +496,11 @@ async fn an_interrupted_backup_is_continued_while_nodes_fail() {
     cluster.stop(2);
     let created = destination.back_up(&client).await;
     assert!(created.is_continued);
-    // Otherwise, there would be 128 MiB of the first attempt and 160 of the second.
-    let stored: u64 = destination.files().values().sum();
-    assert!(stored < 240 << 20, "{stored}: the first file is used");
+    // Each attempt has its own folder. Without the first file, the second one would store 160 MiB.
+    let mut files = destination.files();
+    files.retain(|path, _| path.parent() != first_file.parent());
+    let stored: u64 = files.values().sum();
+    assert!((1..128 << 20).contains(&stored), "{files:?}");
     let new = Cluster::start(2);
     let new = new.client();
     let restored = destination
