@@ -311,15 +311,15 @@ test("a stored value runs no script, even in a tab of its own", async () => {
   await window.close();
 });
 
-test("long siblings that differ everywhere are shown at once", async () => {
+// A comparison without a limit would take quadratic time, and would mark thousands of numbers.
+test("long siblings that differ everywhere are not compared", async () => {
   const list = (factor) => JSON.stringify(Array.from({ length: 2000 }, (_, at) => (at * factor) % 99991));
   for (const factor of [7919, 6101]) {
     await store("carts/keys/long", "application/json", list(factor), { "quorate-context": "none" });
   }
   const page = await open("keys/carts/long");
-  const began = Date.now();
   await page.getByRole("button", { name: "Merge them into this" }).waitFor();
-  assert.ok(Date.now() - began < 5000, `${Date.now() - began} ms`);
+  assert.equal(await page.locator("pre mark").count(), 0);
   await page.close();
 });
 
