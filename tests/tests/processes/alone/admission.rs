@@ -1,7 +1,7 @@
 //! Admission control on all three interfaces. Slow syncs raise the latency of a single node.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -96,17 +96,24 @@ fn an_overloaded_node_sheds_http_and_quic_and_lets_redis_clients_wait() {
 
 /// Sends the head of a put, but not its body. Returns whether the node answers 503.
 fn is_shed_before_its_body(cluster: &Cluster, token: &str) -> bool {
-    let head = format!(
-        "PUT /v1/buckets/b/keys/unsent HTTP/1.1\r\nhost: localhost\r\n\
-         authorization: Bearer {token}\r\ncontent-length: 1\r\n\r\n"
-    );
-    let mut stream = TcpStream::connect(cluster.address(1)).unwrap();
+    let stream = TcpStream::connect(cluster.address(1)).unwrap();
+    let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let mut status_of = |method: &str, body_bytes: u8, timeout: Duration| {
+        let head = format!(
+            "{method} /v1/buckets/b/keys/unsent HTTP/1.1\r\nhost: localhost\r\n\
+             authorization: Bearer {token}\r\ncontent-length: {body_bytes}\r\n\r\n"
+        );
+        stream.set_read_timeout(Some(timeout)).unwrap();
+        (&stream).write_all(head.as_bytes()).unwrap();
+        let head = lines.by_ref().take_while(|line| !line.is_empty());
+        head.collect::<Vec<_>>().into_iter().next()
+    };
+    // If the CPU is short, the gateway's run queue sheds instead of admission control. A connection
+    // joins the credential's queue there only with its first request.
+    status_of("HEAD", 0, BOUND).unwrap();
     // The node does not answer a request that it has admitted, because it waits for the body.
-    let timeout = Duration::from_millis(300);
-    stream.set_read_timeout(Some(timeout)).unwrap();
-    stream.write_all(head.as_bytes()).unwrap();
-    let mut status = [0; 12];
-    stream.read_exact(&mut status).is_ok() && &status == b"HTTP/1.1 503"
+    let status = status_of("PUT", 1, Duration::from_secs(2));
+    status.is_some_and(|line| line.starts_with("HTTP/1.1 503"))
 }
 
 #[test]
