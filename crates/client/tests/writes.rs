@@ -128,6 +128,7 @@ fn found(kind: BucketKind, value: &TypedValue) -> Answer {
         context: "context".into(),
         expires_ms: Some(5),
         read_ms: None,
+        partial_expiry_ms: None,
     };
     KeyAnswer::Found(KeyContent::Crdt(crdt)).into()
 }

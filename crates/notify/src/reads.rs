@@ -33,14 +33,14 @@ pub(crate) fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> b
     }
 }
 
-/// When to read a value again because of its expiry time. If the expiry time has passed here but
+/// When to read a value again because of its earliest expiry time. If that time has passed here but
 /// not on the node, the pauses double.
 pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
     let (expiry_ms, read_ms) = match content {
         KeyContent::Values { siblings, .. } => {
             (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)
         }
-        KeyContent::Crdt(crdt) => (crdt.expires_ms?, crdt.read_ms),
+        KeyContent::Crdt(crdt) => (crdt.partial_expiry_ms.or(crdt.expires_ms)?, crdt.read_ms),
     };
     let left_ms = expiry_ms.abs_diff(read_ms.unwrap_or(clock_ms));
     Some(Duration::from_millis(left_ms) + BACKOFF.min)

@@ -102,9 +102,12 @@ pub struct TypedValue {
     pub context: Bytes,
     /// When the value expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_ms: Option<u64>,
-    /// What the coordinator's clock showed when it read the value, if the value expires. The clock
-    /// of the client may differ.
+    /// What the coordinator's clock showed when it read the value, if the value or a part of it
+    /// expires. The clock of the client may differ.
     pub read_ms: Option<u64>,
+    /// When the first part of the value expires, if that is before `expires_ms`. Parts have
+    /// different expiry times if several nodes have created the value concurrently.
+    pub partial_expiry_ms: Option<u64>,
 }
 
 impl KeyContent {

@@ -229,7 +229,9 @@ fn seeds_with_retirements_hold() {
 #[test]
 fn seeds_with_hiccups_hold() {
     let sometimes = ["hiccup", "Forwarded", "HedgeWon"];
-    hold((0..10).map(|seed| (seed, Profile::HICCUPS)), &sometimes);
+    // In the first seed, only a part of a watched set expires.
+    let seeds = [179_869_149_200_047].into_iter().chain(0..10);
+    hold(seeds.map(|seed| (seed, Profile::HICCUPS)), &sometimes);
 }
 
 /// Like [`hold`], for the first seeds of one profile.

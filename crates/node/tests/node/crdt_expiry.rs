@@ -53,6 +53,24 @@ fn an_expiry_does_not_apply_to_concurrent_elements_without_one() {
     assert_eq!(c.value(0), set(&["a"]));
 }
 
+/// No notification announces an expiry. So a watcher needs this time for its next read.
+#[test]
+fn a_read_says_when_a_part_of_the_value_expires() {
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    c.disconnect(2);
+    c.change(0, elements(&["a"], &[]));
+    let expires_ms = c.now_ms() + ms(TTL);
+    c.change(2, lasting_ttl(elements(&["b"], &[])).with(alone()));
+    c.reconnect(2);
+    c.run_for(5 * SECOND);
+    let both = c.call(0, get(KEY)).crdt();
+    assert_eq!(both.expires_ms, None);
+    assert_eq!(both.partial_expiry_ms, Some(expires_ms));
+    assert_eq!(both.read_ms, Some(c.now_ms()));
+    c.pass_on_clocks(TTL);
+    assert_eq!(c.call(0, get(KEY)).crdt().partial_expiry_ms, None);
+}
+
 /// Two regions set the first expiry time at the same time, and one of them extends it.
 #[test]
 fn of_two_first_expiries_the_extended_one_stays() {

@@ -210,6 +210,7 @@ pub(crate) fn counter(total: i128) -> TypedValue {
         context: vec![1, 2, 255].into(),
         expires_ms: None,
         read_ms: None,
+        partial_expiry_ms: None,
     }
 }
 

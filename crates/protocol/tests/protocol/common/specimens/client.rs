@@ -390,6 +390,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         context: context.clone(),
         expires_ms: None,
         read_ms: None,
+        partial_expiry_ms: None,
     }));
     vec![
         ("written", written.into()),
@@ -417,6 +418,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                 context: context.clone(),
                 expires_ms: Some(1_900_000_000_000),
                 read_ms: Some(1_800_000_000_000),
+                partial_expiry_ms: Some(1_850_000_000_000),
             }))
             .into(),
         ),
@@ -466,6 +468,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                         context: Bytes::new(),
                         expires_ms: None,
                         read_ms: None,
+                        partial_expiry_ms: None,
                     }),
                 ],
             }),

@@ -10,7 +10,10 @@ pub(super) type Values = BTreeMap<String, KeyContent>;
 pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
     match &mut content {
         KeyContent::Values { context, .. } => context.clear(),
-        KeyContent::Crdt(crdt) => (crdt.context, crdt.read_ms) = (Bytes::new(), None),
+        KeyContent::Crdt(crdt) => {
+            crdt.context.clear();
+            (crdt.read_ms, crdt.partial_expiry_ms) = (None, None);
+        }
     }
     content
 }
@@ -40,7 +43,7 @@ impl Writes {
                 KeyContent::Values { siblings, .. } => {
                     siblings.iter().filter_map(|s| s.expires_ms).min()
                 }
-                KeyContent::Crdt(crdt) => crdt.expires_ms,
+                KeyContent::Crdt(crdt) => crdt.partial_expiry_ms.or(crdt.expires_ms),
             },
         }
     }
