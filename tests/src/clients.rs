@@ -190,7 +190,12 @@ impl<'a> Client<'a> {
 
     /// Like [`Client::new`], with a long timeout. Use it if no request may fail.
     #[must_use]
-    pub fn patient(cluster: &Cluster, nodes: u16, process: usize, recorder: &'a Recorder) -> Self {
+    pub fn with_long_timeout(
+        cluster: &Cluster,
+        nodes: u16,
+        process: usize,
+        recorder: &'a Recorder,
+    ) -> Self {
         Client::with_timeout(cluster, nodes, process, recorder, LONG_TIMEOUT)
     }
 

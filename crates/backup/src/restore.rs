@@ -56,7 +56,7 @@ pub struct Restored {
     pub expired: u64,
     /// The number of keys that are lost, because files are damaged.
     pub lost: u64,
-    /// The keys that the cluster refused for good, with the reasons. At most `REFUSED_MAX`.
+    /// The keys that the cluster refused permanently, with the reasons. At most `REFUSED_MAX`.
     pub refused: Vec<String>,
     /// The number of these keys.
     pub refused_count: u64,
@@ -77,7 +77,7 @@ pub(crate) enum Outcome {
     Written,
     Present,
     Expired,
-    /// The cluster refuses the key for good, for this reason.
+    /// The cluster refuses the key permanently, for this reason.
     Refused(String),
 }
 

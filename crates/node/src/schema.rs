@@ -15,7 +15,7 @@
 //! of the generation.
 //!
 //! Suppose that this node stored the write first, and asked for the entry later. By then, all nodes
-//! that have the entry could be gone for good. The nodes that are left would refuse requests for
+//! that have the entry could be permanently lost. The nodes that are left would refuse requests for
 //! the earlier generation, and none of them would have the entry of the later one.
 //!
 //! *Invariant (R11):* a node has the entry of a generation before it stores a record of that

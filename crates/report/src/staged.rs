@@ -25,7 +25,7 @@ pub enum StagedChange {
     },
     /// The node leaves.
     Leave {
-        /// Whether the node is gone for good.
+        /// Whether the node is permanently lost.
         dead: bool,
     },
     /// The node gets new settings. `None` leaves a setting as it is.
@@ -100,7 +100,7 @@ impl StagedChange {
             ),
             StagedChange::Alter(alteration) => alteration.describe(),
             StagedChange::Leave { dead: false } => "leaves".to_owned(),
-            StagedChange::Leave { dead: true } => "leaves, and is gone for good".to_owned(),
+            StagedChange::Leave { dead: true } => "leaves, and is permanently lost".to_owned(),
             StagedChange::Set {
                 weight,
                 region,

@@ -30,7 +30,7 @@
 //!
 //! In some profiles, operators change the layout ([`Profile::CHANGES`]), sometimes two at the same
 //! time. They also declare nodes dead that are still running, before a change or during one.
-//! Sometimes several nodes are lost for good, often so many that no majority is left. Then an
+//! Sometimes several nodes are permanently lost, often so many that no majority is left. Then an
 //! operator forces a layout of the remaining nodes. With [`Profile::UPDATES`], they also replace
 //! the version of nodes by a later one and back. With [`Profile::ALTERATIONS`], they change `n`,
 //! the regions and the home region of replica sets.

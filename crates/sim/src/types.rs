@@ -8,7 +8,7 @@
 //! - If a write was acknowledged, the name that it added is there, unless a removal may have
 //!   removed it. A removal has the context of a read, or no context. With a context, it removes
 //!   only names that the read showed. Without one, it removes everything that a read quorum has.
-//! - If an acknowledged removal certainly saw a name, the name is gone for good. If an element was
+//! - If an acknowledged removal certainly saw a name, the name never returns. If an element was
 //!   added several times, this holds only if the removal saw each of these additions.
 //! - A name is there only if a client added it and the write was not refused. No increment counts
 //!   twice, no matter how often it was sent.

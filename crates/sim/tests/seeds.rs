@@ -101,10 +101,10 @@ fn seeds_with_changes_of_the_layout_hold() {
     // layout. In the last seed, clock skew lets an `lww` put lose against an earlier one.
     let seeds = (0..60).chain([143, 179_846_810_119_468]);
     let changes = seeds.map(|seed| (seed, Profile::CHANGES.without_alterations()));
-    // Some layout changes were overtaken by others, and some nodes were lost for good.
+    // Some layout changes were overtaken by others, and some nodes were permanently lost.
     let sometimes = [
         "LayoutOvertaken",
-        "gone for good",
+        "permanently lost",
         "forced",
         "change with full disks",
     ];

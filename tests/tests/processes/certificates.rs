@@ -78,7 +78,7 @@ fn certificates_are_renewed_under_load_and_no_request_fails() {
     let recorder = Recorder::default();
     let all = Quorums::of_primaries(REPLICAS, REPLICAS);
     let mut clients: Vec<Client<'_>> = (0..2)
-        .map(|process| Client::patient(&cluster, 3, process, &recorder))
+        .map(|process| Client::with_long_timeout(&cluster, 3, process, &recorder))
         .collect();
     let mut rng = ChaCha8Rng::seed_from_u64(22);
     let ended = AtomicBool::new(false);

@@ -1,4 +1,4 @@
-//! Nodes are lost for good during a change, and an operator continues without them.
+//! Nodes are permanently lost during a change, and an operator continues without them.
 
 use std::fs;
 use std::path::Path;

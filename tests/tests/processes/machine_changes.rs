@@ -119,7 +119,8 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
     };
     let usual = Quorums::of_primaries(2, 2);
     let old_nodes = usize::from(3 * per_machine);
-    let mut reader = Client::patient(&machines.cluster, 6 * per_machine, CLIENTS, &recorder);
+    let mut reader =
+        Client::with_long_timeout(&machines.cluster, 6 * per_machine, CLIENTS, &recorder);
     for key in 0..KEYS_BEFORE {
         let put = reader.create(key % old_nodes + 1, &format!("before-{key}"), usual);
         assert!(put.is_some(), "key {key} is put");
@@ -135,7 +136,7 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
         let _stop = StopOnDrop(&ended);
         for process in 0..CLIENTS {
             let mut client =
-                Client::patient(&machines.cluster, 3 * per_machine, process, &recorder);
+                Client::with_long_timeout(&machines.cluster, 3 * per_machine, process, &recorder);
             let mut rng = ChaCha8Rng::seed_from_u64(process as u64);
             let ended = &ended;
             scope.spawn(move || {
@@ -240,7 +241,7 @@ fn one_command_replaces_or_drains_a_machine() {
     let direct = machines.change(&["plan", "--dead", "machine-3", "--join", &file]);
     assert_eq!(
         direct[0],
-        "machine-3 (2 nodes) leaves, and is gone for good"
+        "machine-3 (2 nodes) leaves, and is permanently lost"
     );
 
     let staged = machines.change(&["replace", "machine-3", &file, "--dead"]);

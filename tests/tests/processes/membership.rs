@@ -73,7 +73,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         })
         .collect();
     let mut clients: Vec<Client<'_>> = (0..CLIENTS)
-        .map(|process| Client::patient(&cluster, 6, process, &recorder))
+        .map(|process| Client::with_long_timeout(&cluster, 6, process, &recorder))
         .collect();
 
     let ended = AtomicBool::new(false);
@@ -282,7 +282,7 @@ fn changes_of_weights_and_zones_interrupt_no_request() {
     let recorder = Recorder::default();
     let all = Quorums::of_primaries(REPLICAS, REPLICAS);
     let mut clients: Vec<Client<'_>> = (0..2)
-        .map(|process| Client::patient(&cluster, 3, process, &recorder))
+        .map(|process| Client::with_long_timeout(&cluster, 3, process, &recorder))
         .collect();
     let mut rng = ChaCha8Rng::seed_from_u64(8);
     let ended = AtomicBool::new(false);

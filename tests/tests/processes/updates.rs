@@ -91,9 +91,10 @@ fn a_cluster_is_updated_node_by_node_and_back() {
         to: Path::new(env!("CARGO_TARGET_TMPDIR")).join("updates"),
         recorder: &recorder,
     };
-    let clients = (0..CLIENTS).map(|process| Client::patient(&cluster, NODES, process, &recorder));
+    let clients =
+        (0..CLIENTS).map(|process| Client::with_long_timeout(&cluster, NODES, process, &recorder));
     let clients: Vec<Client<'_>> = clients.collect();
-    let mut last = Client::patient(&cluster, NODES, CLIENTS, &recorder);
+    let mut last = Client::with_long_timeout(&cluster, NODES, CLIENTS, &recorder);
     let (ended, restarting) = (AtomicBool::new(false), AtomicUsize::new(0));
     let majority = Quorums {
         all: (2, 2),

@@ -54,7 +54,7 @@ const BYTES_AT_ONCE: usize = 256 * 1024;
 /// purged the vnode, and the other has not. Purging these keys costs much less than listing them.
 const DROPPED_KEYS_MAX: usize = 256;
 /// Replicas that were not equal for this long do list such keys. A purge may have failed on corrupt
-/// data, and must not stop their exchanges for good.
+/// data, and must not stop their exchanges permanently.
 const PURGE_AWAITED_MAX: Duration = Duration::from_secs(3600);
 
 /// An exchange under way. A node has at most one for each vnode.

@@ -359,7 +359,7 @@ impl Placement {
         regions.unwrap_or_default().join(", ")
     }
 
-    /// What this replica set loses if these nodes of a layout are gone for good.
+    /// What this replica set loses if these nodes of a layout are permanently lost.
     pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> Losses {
         layout.losses(&self.set, dead)
     }

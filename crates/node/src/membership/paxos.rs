@@ -391,7 +391,7 @@ impl Membership {
         if left <= all / 2 && !apply.accept_loss {
             return Err(Refusal::Impossible(format!(
                 "{left} of {all} nodes would be left, which is no majority: the others may have \
-                 chosen another layout. If they are gone for good, accept the loss with \
+                 chosen another layout. If they are permanently lost, accept the loss with \
                  --accept-loss"
             )));
         }
@@ -408,7 +408,7 @@ impl Membership {
     ) -> Result<(), Refusal> {
         if dead.contains(&cx.config.me) {
             return Err(Refusal::Impossible(format!(
-                "{} answers this request, so it is not gone for good",
+                "{} answers this request, so it is not permanently lost",
                 cx.name_of(cx.config.me)
             )));
         }
@@ -437,7 +437,7 @@ impl Membership {
         }
         Err(Refusal::Impossible(format!(
             "acknowledged writes may be lost with these nodes: {most}. Bring some of them back. If \
-             they are gone for good, accept the loss with --accept-loss"
+             they are permanently lost, accept the loss with --accept-loss"
         )))
     }
 

@@ -331,7 +331,7 @@ fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
 }
 
 /// The coordinator lacks the second value. In a bucket of kind `lww`, its write would hide that
-/// value for good.
+/// value permanently.
 #[test]
 fn a_stale_coordinator_of_an_lww_bucket_finds_out_that_a_value_has_changed() {
     let mut c = Cluster::of_kind(3, BucketKind::Lww);

@@ -106,7 +106,7 @@ fn of_two_first_expiries_the_later_one_counts() {
 }
 
 /// n2 has missed an element of the value. If it made the others delete the expiry time, the element
-/// would stay for good.
+/// would stay permanently.
 #[test]
 fn an_expiry_is_deleted_together_with_all_elements() {
     for missed_by_one in [true, false] {

@@ -1,4 +1,4 @@
-//! Nodes that are lost for good: during a layout change, or so many that no majority is left.
+//! Nodes that are permanently lost: during a layout change, or so many that no majority is left.
 
 use quorate_protocol::{Answer, MaintenanceRequest, Message, Refusal};
 use quorate_ring::NodeId;

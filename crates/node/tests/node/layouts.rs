@@ -445,7 +445,7 @@ fn replicas_send_no_unrequested_records_to_a_joining_node() {
     assert_eq!(sent.get(), 0);
 }
 
-/// A majority has chosen a layout, sent it to a joining node, and failed for good. The remaining
+/// A majority has chosen a layout, sent it to a joining node, and failed permanently. The remaining
 /// old node must not choose another layout with the same version (seed 8305902 of the profile
 /// `changes`).
 #[test]

@@ -89,7 +89,7 @@ fn stalled() -> Cluster {
     c
 }
 
-/// The nodes of `us` are gone for good, with the only copies of the bucket.
+/// The nodes of `us` are permanently lost, with the only copies of the bucket.
 fn without_replicas(kind: BucketKind) -> Cluster {
     let mut c = cluster();
     let changes = PropertyChanges {

@@ -204,7 +204,7 @@ fn a_drop_removes_earlier_values_and_no_later_ones() {
     assert_eq!(found(&history, &[]), Vec::<String>::new());
     let [first, _, delete, get] = history;
     assert!(found(&[first, delete, get], &[])[0].contains("had removed it before"));
-    // If most nodes that knew of the drop are lost for good, it takes effect again until the
+    // If most nodes that knew of the drop are permanently lost, it takes effect again until the
     // others have heard of it.
     let mut fragile = drop.clone();
     fragile.fragile = true;

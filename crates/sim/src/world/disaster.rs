@@ -3,7 +3,7 @@
 
 use super::*;
 
-/// The loss of several nodes for good, with their data.
+/// The permanent loss of several nodes, with their data.
 #[derive(Clone, Debug)]
 pub(crate) struct Disaster {
     /// The time of the loss.
@@ -34,7 +34,7 @@ impl World {
         !self.gone.is_empty() && self.layouts().iter().any(|l| l.nodes().iter().any(is_gone))
     }
 
-    /// Removes at least two members of the layouts for good, with their disks, but never all of
+    /// Removes at least two members of the layouts permanently, with their disks, but never all of
     /// them. Nodes that were declared dead do not count as members, even if they still run, because
     /// they cannot continue without the others. Returns whether any node was removed.
     pub(super) fn lose_nodes(&mut self) -> bool {
@@ -90,7 +90,7 @@ impl World {
         // Only the lost nodes may have known that a layout was chosen. The other nodes may then
         // choose a different layout with the same version.
         self.layout_digests.clear();
-        *self.accidents.entry("gone for good").or_default() += 1;
+        *self.accidents.entry("permanently lost").or_default() += 1;
         self.plan(FORCE_EVERY_US, Happening::Change);
         true
     }
@@ -136,7 +136,7 @@ impl World {
         }
     }
 
-    /// A random node that is not lost for good.
+    /// A random node that is not permanently lost.
     pub(super) fn some_node(&mut self) -> usize {
         loop {
             let node = self.rng.random_range(0..self.slots.len());

@@ -248,7 +248,7 @@ pub(crate) struct World {
     restarted: Option<usize>,
     /// When an operator last tried to change the layout.
     applied_at: u64,
-    /// The nodes that are lost for good.
+    /// The nodes that are permanently lost.
     gone: BTreeSet<usize>,
     /// The time at which these nodes were lost, and the keys that were lost with them.
     disaster: Option<disaster::Disaster>,

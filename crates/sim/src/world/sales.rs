@@ -37,7 +37,7 @@ fn is_written(answer: &Answer) -> bool {
 
 impl World {
     pub(super) fn check_sales(&mut self) {
-        // If nodes were lost for good, the remaining ones may not accept writes.
+        // If nodes were permanently lost, the remaining ones may not accept writes.
         if self.disaster.is_some() {
             return;
         }

@@ -8,9 +8,9 @@
 //! value. Messages can be lost, delayed and duplicated: any node may take a step at any time, or
 //! never.
 //!
-//! Some nodes may fail for good at some moment. If no majority is left then, an operator may force
-//! a layout. In both phases of a forced ballot all remaining nodes take part. If only failed nodes
-//! know that a value was chosen, the others cannot learn it.
+//! Some nodes may fail permanently at some moment. If no majority is left then, an operator may
+//! force a layout. In both phases of a forced ballot all remaining nodes take part. If only failed
+//! nodes know that a value was chosen, the others cannot learn it.
 
 use stateright::{Model, Property};
 
@@ -39,7 +39,7 @@ pub struct Bounds {
     pub nodes: usize,
     /// The ballots in ascending order: which operator, 0 or 1, proposes in each.
     pub rounds: Vec<u8>,
-    /// The nodes that fail for good at some moment, as a bit set.
+    /// The nodes that fail permanently at some moment, as a bit set.
     pub mortal: u8,
     /// The ballots in which a layout is forced after that moment, as a bit set.
     pub forced: u8,
@@ -81,7 +81,7 @@ pub struct World {
 /// A step. Ballots are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The mortal nodes fail for good.
+    /// The mortal nodes fail permanently.
     Lose,
     /// A node promises.
     Promise {

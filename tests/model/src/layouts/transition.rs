@@ -130,7 +130,7 @@ pub struct World {
 /// A step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Some nodes fail for good.
+    /// Some nodes fail permanently.
     Lose,
     /// A node learns of the next layout.
     Begin {

@@ -238,7 +238,7 @@ pub(super) fn missing_nodes(
         if !answers(spec.id) && !apply.dead.contains(&spec.id) {
             words.push(format!(
                 "{} does not answer: the change waits until it is back, because its data has to be \
-                 read. If it is gone for good, stage it with --dead.",
+                 read. If it is permanently lost, stage it with --dead.",
                 spec.name
             ));
         }

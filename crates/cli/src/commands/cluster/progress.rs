@@ -84,8 +84,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         ));
     } else if !silent.is_empty() {
         remark(&format!(
-            "Start it again, with an empty data directory if its disk is gone. If it is gone for \
-             good, let the change go on without it: quorate cluster dead {}",
+            "Start it again, with an empty data directory if its disk is gone. If it is \
+             permanently lost, let the change go on without it: quorate cluster dead {}",
             silent.join(" ")
         ));
     } else if let Some(unfinished) = progress.describe_unfinished() {

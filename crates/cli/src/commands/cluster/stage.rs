@@ -61,7 +61,7 @@ pub(crate) struct Leave {
     #[arg(value_name = "NODE", required = true)]
     names: Vec<String>,
 
-    /// The node is gone for good, and so is its data: the change does not wait for it. Never use
+    /// The node and its data are permanently lost: the change does not wait for it. Never use
     /// this for a node that may come back with its data; if such a node starts again, it learns
     /// that it has left
     #[arg(long)]
@@ -95,7 +95,7 @@ pub(crate) struct Replace {
     #[arg(value_name = "FILE")]
     new: PathBuf,
 
-    /// The old node is gone for good, as for `leave`
+    /// The old node is permanently lost, as for `leave`
     #[arg(long)]
     dead: bool,
 
@@ -342,7 +342,7 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     let members: Vec<NodeSpec> = members.cloned().collect();
     if members.is_empty() {
         return Err(Failure::new(format!(
-            "{name} is leaving already. If it is gone for good, let the change continue without \
+            "{name} is leaving already. If it is permanently lost, let the change continue without \
              it: quorate cluster dead {name}"
         )));
     }

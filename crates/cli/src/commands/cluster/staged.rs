@@ -24,7 +24,7 @@ use crate::failure::Failure;
 /// are lost: staged changes are stored in the cluster, and could then be neither read nor written.
 #[derive(Default, clap::Args)]
 pub(super) struct DirectChanges {
-    /// Remove a node or a machine that is gone for good (repeatable). Staged changes are ignored
+    /// Remove a node or a machine that is permanently lost (repeatable). Staged changes are ignored
     #[arg(long, value_name = "NODE")]
     dead: Vec<String>,
 

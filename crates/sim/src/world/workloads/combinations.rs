@@ -85,7 +85,7 @@ impl Combinations {
             return None;
         }
         // One write can change keys in several buckets only if these two are equal.
-        // With fewer copies, a disk that loses data could lose a value for good.
+        // With fewer copies, a disk that loses data could lose a value permanently.
         let n = [None, Some(copies), Some(copies + 1)][rng.random_range(0..3)];
         let group_by = rng.random_bool(0.7).then(|| "-".to_owned());
         let properties = |kind| PropertyChanges {

@@ -145,8 +145,8 @@ impl CrdtClients {
             let is_there = answer
                 .as_ref()
                 .is_some_and(|answer| answer.name() == "Found");
-            // If nodes were lost for good, the remaining nodes may not know the bucket or its kind.
-            // Then they cannot answer the read.
+            // If nodes were permanently lost, the remaining nodes may not know the bucket or its
+            // kind. Then they cannot answer the read.
             let is_refused = matches!(
                 answer,
                 Some(Answer::Refused(Refusal::Impossible(_)) | Answer::QuorumTimeout(_))
@@ -196,7 +196,7 @@ impl CrdtClients {
     }
 
     /// Ends all operations under way, and marks the operations for which guarantees are waived
-    /// because disks lost data or nodes were lost for good.
+    /// because disks lost data or nodes were permanently lost.
     fn close(&mut self, world: &World) {
         for client in &mut self.clients {
             if let Some(mut done) = client.busy.take() {
