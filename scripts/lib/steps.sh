@@ -74,9 +74,11 @@ step_seeds() { lower_priority; cargo_test --test seeds -- --skip mutants::; }
 step_mutants() { cargo_test --test seeds -- mutants::; }
 step_rare_mutants() { cargo_test --test seeds rare_mutants -- --ignored; }
 
-# The clock gives each run seeds that no run had before.
+# The hash of the committed code chooses the seeds. So each change gets new seeds, and a clone can
+# reproduce a failure of CI. Outside a repository, the clock chooses them.
 step_fresh_seeds() {
-    local profile first=$((EPOCHSECONDS * 100000))
+    local profile hash first=$((EPOCHSECONDS * 100000))
+    if hash=$(git rev-parse --short=12 HEAD:crates 2>/dev/null); then first=$((16#$hash)); fi
     lower_priority
     for profile in short losses changes handovers updates regions retirements hiccups idle-peers \
         alterations home-moves linearizable linearizable-handovers linearizable-cuts \
