@@ -47,6 +47,8 @@ jobs:
       - uses: ./.github/actions/prepare
       - run: sudo apt-get install --yes debian-archive-keyring
       - run: .ci/run --all
+        env:
+          FIRST_SEED: ${{ github.run_id }}000
 
   deny:
     runs-on: ubuntu-24.04

@@ -77,12 +77,14 @@ step_rare_mutants() { cargo_test --test seeds rare_mutants -- --ignored; }
 # The hash of the committed code chooses the seeds. So each change gets new seeds, and a clone can
 # reproduce a failure of CI. Outside a repository, the clock chooses them.
 step_fresh_seeds() {
-    local profile hash first=$((EPOCHSECONDS * 100000))
-    if hash=$(git rev-parse --short=12 HEAD:crates 2>/dev/null); then first=$((16#$hash)); fi
+    local profile hash first
+    hash=$(git rev-parse --short=12 HEAD:crates 2>/dev/null) || hash=${EPOCHSECONDS}00
+    first=${FIRST_SEED:-$((16#$hash))}
     lower_priority
     for profile in short losses changes handovers updates regions retirements hiccups idle-peers \
         alterations home-moves linearizable linearizable-handovers linearizable-cuts \
         linearizable-moves; do
+        echo "Profile $profile"
         "${binary:-$target/debug/quorate}" sim --profile $profile \
             --seeds "$first..$((first + ${FRESH_SEEDS:-50}))"
     done
