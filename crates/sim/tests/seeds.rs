@@ -130,8 +130,8 @@ const ALTERATIONS: [&str; 6] = [
 fn seeds_with_alterations_hold() {
     let others = ["LayoutOvertaken", "join", "leave", "set chosen"];
     let sometimes = [&ALTERATIONS[..], &others[..]].concat();
-    // In the first seed, a repair on request outlasts a change that lowers `n`.
-    let seeds = [179_868_332_100_000].into_iter().chain(0..60);
+    let repair_outlasts_a_lower_n = 179_868_332_100_000;
+    let seeds = [repair_outlasts_a_lower_n].into_iter().chain(0..60);
     hold(seeds.map(|seed| (seed, Profile::ALTERATIONS)), &sometimes);
 }
 
@@ -229,8 +229,8 @@ fn seeds_with_retirements_hold() {
 #[test]
 fn seeds_with_hiccups_hold() {
     let sometimes = ["hiccup", "Forwarded", "HedgeWon"];
-    // In the first seed, only a part of a watched set expires.
-    let seeds = [179_869_149_200_047].into_iter().chain(0..10);
+    let watched_set_expires_in_part = 179_869_149_200_047;
+    let seeds = [watched_set_expires_in_part].into_iter().chain(0..10);
     hold(seeds.map(|seed| (seed, Profile::HICCUPS)), &sometimes);
 }
 

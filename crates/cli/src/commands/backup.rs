@@ -239,8 +239,7 @@ impl KeyArgs {
     }
 }
 
-/// If root uses a directory of another user, this process takes the rights of that user,
-/// permanently.
+/// If root uses a directory of another user, this process permanently takes that user's rights.
 ///
 /// The user can put symbolic links there. Root would follow them, and delete files elsewhere. And
 /// the nodes, which often run as this user, need access to the new files.
