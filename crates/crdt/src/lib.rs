@@ -13,7 +13,8 @@
 //! ```
 //! use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 //! use quorate_crdt::{
-//!     Action, Limits, Operation, Operations, ShownValue, Value, ValueKind, Write, WriteInputs,
+//!     Action, CrdtExpiry, Limits, Operation, Operations, ShownValue, Value, ValueKind, Write,
+//!     WriteInputs,
 //! };
 //!
 //! let (rules, now_ms) = (ValueKind::Set.rules(), 1_800_000_000_000);
@@ -49,7 +50,7 @@
 //!
 //! let shown = rules.show(&here, now_ms).unwrap().unwrap();
 //! let both = Value::Set(["eggs", "milk"].map(String::from).into());
-//! assert_eq!(shown.content, ShownValue::Crdt(both, None));
+//! assert_eq!(shown.content, ShownValue::Crdt(both, CrdtExpiry::default()));
 //! ```
 //!
 //! # How a node uses this crate
@@ -101,7 +102,7 @@ use quorate_causal::{Digest, DotSet, Record, Sibling};
 pub use base::context::CausalContext;
 pub use base::difference::TooFar;
 use base::expiry::is_over;
-pub use base::expiry::{ExpiryRule, NewExpiry};
+pub use base::expiry::{CrdtExpiry, ExpiryRule, NewExpiry};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
 use base::format::Format;
 pub use base::op_id::{

@@ -105,8 +105,8 @@ pub struct TypedValue {
     /// What the coordinator's clock showed when it read the value, if the value or a part of it
     /// expires. The clock of the client may differ.
     pub read_ms: Option<u64>,
-    /// When the first part of the value expires, if that is before `expires_ms`. Parts have
-    /// different expiry times if several nodes have created the value concurrently.
+    /// When the first part of the value expires, if that is before `expires_ms`. It is after
+    /// `read_ms`. Parts have different expiry times if nodes have created the value concurrently.
     pub partial_expiry_ms: Option<u64>,
 }
 

@@ -23,6 +23,24 @@ pub enum ExpiryRule {
     AtLeast,
 }
 
+/// When a CRDT expires, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CrdtExpiry {
+    /// When its last item expires. `None` if an item does not expire.
+    pub at_ms: Option<u64>,
+    /// When its first item expires, if that is earlier. Items have different expiry times if
+    /// several nodes have created the value concurrently.
+    pub partial_ms: Option<u64>,
+}
+
+impl CrdtExpiry {
+    /// The expiry of a value that expires at `at_ms`, and whose items expire at these times.
+    pub(crate) fn new(at_ms: Option<u64>, items: impl Iterator<Item = Option<u64>>) -> CrdtExpiry {
+        let partial_ms = items.flatten().min().filter(|first| *first < end(at_ms));
+        CrdtExpiry { at_ms, partial_ms }
+    }
+}
+
 /// The time of an expiry time, where a value that does not expire has the latest.
 fn end(at_ms: Option<u64>) -> u64 {
     at_ms.unwrap_or(u64::MAX)

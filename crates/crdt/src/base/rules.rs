@@ -9,7 +9,7 @@ use quorate_causal::{DecodeError, Digest, Dot, Record};
 use quorate_redis::{KeyCommand, Reply};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::NewExpiry;
+use crate::base::expiry::{CrdtExpiry, NewExpiry};
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::value::Value;
@@ -168,8 +168,8 @@ pub struct Shown {
 pub enum ShownValue {
     /// At least one value, in ascending order of the dots.
     Whole(Vec<WholeValue>),
-    /// A CRDT, and when it expires, in milliseconds since the Unix epoch.
-    Crdt(Value, Option<u64>),
+    /// A CRDT, and when it expires.
+    Crdt(Value, CrdtExpiry),
 }
 
 /// A whole value.

@@ -29,7 +29,7 @@ use crate::base::properties::KindProperties;
 use crate::base::rules::{Rules, Shown, ShownValue};
 use crate::base::write::{Action, Change, NextDot, Operations, Refusal, Write, WriteInputs};
 use change::change_items;
-use shown::{end, items, unexpired};
+use shown::{expiry_of, items, unexpired};
 use view::View;
 
 /// The rules of CRDTs of this kind.
@@ -90,7 +90,7 @@ impl Rules for DataType {
             return Ok(None);
         };
         Ok(Some(Shown {
-            content: ShownValue::Crdt(value, end(&record)),
+            content: ShownValue::Crdt(value, expiry_of(&record)),
             context: context(&record)?,
         }))
     }

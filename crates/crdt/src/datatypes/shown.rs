@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::latest_end;
+use crate::base::expiry::{CrdtExpiry, latest_end};
 use crate::base::field::{Field, Kind};
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
@@ -137,12 +137,14 @@ pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
     items.collect()
 }
 
-/// When a CRDT expires, in milliseconds since the Unix epoch. `None` if it does not.
-pub(crate) fn end(record: &Record) -> Option<u64> {
-    let mut live = record.live().iter();
-    let ends = || items(record).into_iter().map(|(_, end)| end);
-    live.any(|s| s.expiry.has_any())
-        .then(|| latest_end(ends()))?
+/// When the CRDT in this record expires.
+pub(crate) fn expiry_of(record: &Record) -> CrdtExpiry {
+    if !record.live().iter().any(|s| s.expiry.has_any()) {
+        return CrdtExpiry::default();
+    }
+    let items = items(record);
+    let ends = || items.iter().map(|(_, end)| *end);
+    CrdtExpiry::new(latest_end(ends()), ends())
 }
 
 /// The part of a CRDT's record that has not expired at the time `now_ms`.

@@ -123,7 +123,7 @@ impl Rules for Redis {
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
         let state = State::of(record, now_ms)?;
         Ok(state.value().map(|value| Shown {
-            content: ShownValue::Crdt(Value::Redis(value), state.end_ms()),
+            content: ShownValue::Crdt(Value::Redis(value), state.expiry()),
             context: state.context(),
         }))
     }

@@ -20,7 +20,7 @@ use super::cell::{Assigned, Cell, StoredTotal};
 use super::epoch::began_ms;
 use super::item::{Item, Name, RedisContent, epoch_of};
 use crate::base::context::CausalContext;
-use crate::base::expiry::{is_over, latest_end};
+use crate::base::expiry::{CrdtExpiry, is_over, latest_end};
 use crate::base::timestamp::Timestamp;
 
 /// The items of a record, with what is known about their epochs.
@@ -283,6 +283,12 @@ impl<'a> State<'a> {
     /// there is none.
     pub(super) fn end_ms(&self) -> Option<u64> {
         latest_end(self.visible().map(|stored| stored.end_ms))
+    }
+
+    /// When the value and its first item expire. A removed field counts, because its expiry may
+    /// uncover an older value.
+    pub(super) fn expiry(&self) -> CrdtExpiry {
+        CrdtExpiry::new(self.end_ms(), self.current().map(|stored| stored.end_ms))
     }
 
     /// The context of an answer that shows the record. In place of the latest timestamp, it has the

@@ -265,7 +265,12 @@ impl Key {
                     .rules()
                     .show(record, self.now_ms + later_ms)
                     .unwrap();
-                shown.map(|shown| shown.content)
+                let mut content = shown?.content;
+                // Pruning may remove an invisible item that expires first.
+                if let ShownValue::Crdt(_, expiry) = &mut content {
+                    expiry.partial_ms = None;
+                }
+                Some(content)
             };
             let after = &self.replicas[0].record;
             assert_eq!(shown(after), shown(&before), "{later_ms} ms later");

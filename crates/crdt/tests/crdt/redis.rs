@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
-use quorate_crdt::{Action, Operation, Operations, ShownValue, Value, ValueKind, Write};
+use quorate_crdt::{
+    Action, CrdtExpiry, Operation, Operations, ShownValue, Value, ValueKind, Write,
+};
 use quorate_redis::Error;
 
 use crate::common::{Replica, START_MS};
@@ -62,7 +64,7 @@ impl Region {
         self.run(at_ms, commands).0
     }
 
-    fn value(&self, at_ms: u64) -> Option<(RedisValue, Option<u64>)> {
+    fn value(&self, at_ms: u64) -> Option<(RedisValue, CrdtExpiry)> {
         let now_ms = START_MS + self.ahead_ms + at_ms;
         let shown = ValueKind::Redis
             .rules()
@@ -277,6 +279,24 @@ fn an_increment_ends_even_if_it_arrives_after_everything_else_was_deleted() {
         regions[0].replica.merge(&late);
         assert_eq!(regions[0].value(80 * MINUTE_MS), None);
     }
+}
+
+#[test]
+fn a_value_says_when_its_late_element_expires() {
+    let [mut regions, ..] = clocks();
+    regions[0].run(0, "SADD a; EXPIRE 3000");
+    meet(&mut regions);
+    let (_, late) = regions[1].run(1, "SADD late");
+    regions[0].replica.record = Record::new();
+    regions[0].run(2, "SADD lasting");
+    regions[0].replica.merge(&late);
+    assert_eq!(regions[0].reply(3, "SCARD"), Reply::Int(2));
+    let expiry = CrdtExpiry {
+        at_ms: None,
+        partial_ms: Some(START_MS + 3_000_000),
+    };
+    assert_eq!(regions[0].value(3).unwrap().1, expiry);
+    assert_eq!(regions[0].reply(3_000_000, "SCARD"), Reply::Int(1));
 }
 
 #[test]

@@ -48,19 +48,14 @@ impl Coordinator {
                     context,
                 }
             }
-            ShownValue::Crdt(value, expires_ms) => {
-                let before_the_end = now_ms + 1..expires_ms.unwrap_or(u64::MAX);
-                let ends = record.ends().filter_map(|(_, end)| end);
-                let partial_expiry_ms = ends.filter(|end| before_the_end.contains(end)).min();
-                KeyContent::Crdt(TypedValue {
-                    kind: target.policy.kind,
-                    value: cx.replica.storage().count_as_read(value.encode()),
-                    context,
-                    expires_ms,
-                    read_ms: partial_expiry_ms.or(expires_ms).map(|_| now_ms),
-                    partial_expiry_ms,
-                })
-            }
+            ShownValue::Crdt(value, expiry) => KeyContent::Crdt(TypedValue {
+                kind: target.policy.kind,
+                value: cx.replica.storage().count_as_read(value.encode()),
+                context,
+                expires_ms: expiry.at_ms,
+                read_ms: expiry.partial_ms.or(expiry.at_ms).map(|_| now_ms),
+                partial_expiry_ms: expiry.partial_ms,
+            }),
         }))
     }
 

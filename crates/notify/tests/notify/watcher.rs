@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_notify::{Cursor, Event, Target, Ticket, WATCH_KEYS_MAX, WatchError, Watcher};
 use quorate_protocol::{
-    Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Listing, Refusal, Request, Value,
+    Answer, BucketKind, FoundValue, Header, InSession, KeyAnswer, KeyContent, Listing, Refusal,
+    Request, TypedValue, Value,
 };
 
 /// The keys of the cluster. A value is a number that grows with each write. A session is the
@@ -256,6 +257,27 @@ fn a_value_is_read_again_at_its_expiry() {
     assert!((1..10).contains(&watched.store.requests));
     watched.set("k", None);
     assert_eq!(watched.events_within(4_000), ["k absent"]);
+}
+
+#[test]
+fn a_crdt_is_read_again_when_a_part_of_it_expires() {
+    let mut watcher = Watcher::new("b".to_owned(), key());
+    watcher.notify(Duration::ZERO, "k");
+    let (ticket, ..) = watcher.next_request(Duration::ZERO).unwrap();
+    let found = KeyAnswer::Found(KeyContent::Crdt(TypedValue {
+        kind: BucketKind::Set,
+        value: Bytes::new(),
+        context: Bytes::new(),
+        expires_ms: Some(9_000),
+        read_ms: Some(1_000),
+        partial_expiry_ms: Some(3_000),
+    }));
+    let answer = Answer::InSession(InSession::new(&found.into(), Bytes::new()));
+    watcher
+        .on_answer(Duration::ZERO, 0, ticket, answer)
+        .unwrap();
+    let _first_check = watcher.next_request(Duration::ZERO).unwrap();
+    assert_eq!(watcher.wake_at().unwrap().as_secs(), 2);
 }
 
 #[test]
