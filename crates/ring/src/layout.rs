@@ -144,12 +144,21 @@ impl Layout {
         for (region, machines) in machines::by_region(&self.nodes) {
             let replicas = usize::from(self.replicas.max(self.table.n_max_in(region)));
             let before = previous.and_then(|layout| Some((layout, layout.ring(region)?)));
-            let before = before.map_or_else(Vec::new, |(layout, ring)| {
+            let mut before: Vec<Vec<NodeId>> = before.map_or_else(Vec::new, |(layout, ring)| {
                 let id = |&at: &u16| layout.nodes[usize::from(at)].id;
                 let kept = |list: &[u16]| list.iter().take(replicas).map(id).collect();
                 ring.lists().map(kept).collect()
             });
             let partitions = usize::from(self.partitions);
+            // Lists grow at their ends, which sets with fewer copies do not use. So new nodes first
+            // get their share of the shorter lists (rule A5).
+            let shorter = before.first().map_or(replicas, Vec::len);
+            let shorter = shorter.max(self.replicas.into());
+            if shorter < replicas.min(machines.len()) {
+                let lists = machines::assign(&self.nodes, &machines, partitions, shorter, &before);
+                let id = |&at: &u16| self.nodes[usize::from(at)].id;
+                before = Vec::from_iter(lists.iter().map(|list| list.iter().map(id).collect()));
+            }
             let lists = machines::assign(&self.nodes, &machines, partitions, replicas, &before);
             rings.push(Ring::new(region, &machines, &lists));
         }

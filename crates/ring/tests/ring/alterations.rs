@@ -245,6 +245,28 @@ fn a5_equal_nodes_keep_their_three_copies_while_lists_grow_and_shrink() {
 }
 
 #[test]
+fn a5_nodes_that_join_while_lists_grow_get_their_share_of_all_sets() {
+    let members = |count: usize| nodes(&vec![(1, 0); count]);
+    let raise = [Alteration {
+        set: named("shop"),
+        to: copies(5),
+    }];
+    for (before, after) in [(1, 5), (3, 5), (4, 5), (3, 6)] {
+        let small = first(64, 3, members(before));
+        let grown = small.next_altered(members(after), &raise).unwrap();
+        let held = all_primaries(&grown, &default_set()).concat();
+        let share = held.len() / after;
+        for node in grown.nodes() {
+            let count = held.iter().filter(|id| **id == node.id).count();
+            assert!(
+                count.abs_diff(share) <= share / 4,
+                "{before} to {after}: {count}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a5_lists_are_as_long_as_the_greatest_n_in_their_region() {
     let lengths =
         |layout: &Layout| ["eu", "us"].map(|r| layout.replicas_of(Partition(0), r).count());
