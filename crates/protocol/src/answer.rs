@@ -345,8 +345,8 @@ pub enum Refusal {
     Overloaded,
     /// This node is shutting down.
     Draining,
-    /// This node's disk failed. The node acknowledges nothing until it is restarted with a working
-    /// disk.
+    /// The node's disk failed. The node acknowledges nothing until its full disk has room again, or
+    /// until it is restarted with a working disk.
     DiskFailed(String),
     /// The request was sent for a layout that this node does not use.
     WrongLayout {
@@ -506,7 +506,7 @@ impl fmt::Display for Refusal {
             Refusal::Draining => f.write_str("this node is closing: ask another"),
             Refusal::DiskFailed(why) => write!(
                 f,
-                "this node's disk failed and it takes no writes until it is restarted: {why}"
+                "a node takes no writes, because its disk has failed or is full: {why}"
             ),
             Refusal::WrongLayout { version } => {
                 write!(

@@ -71,8 +71,7 @@ kinds! {
     Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Too few replicas can be reached", retry 1;
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
     Draining: SERVICE_UNAVAILABLE, "draining", "The node is shutting down", retry 1;
-    // Some problems take longer to resolve. A node whose disk failed, for example, refuses requests
-    // until it is restarted.
+    // Some problems take longer to resolve. A failed disk, for example, needs an operator.
     DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "The node's disk failed", retry 30;
     WrongLayout: SERVICE_UNAVAILABLE, "wrong-layout", "Layouts differ", retry 1;
     Corrupt: SERVICE_UNAVAILABLE, "corrupt", "A record is corrupt", retry 1;
