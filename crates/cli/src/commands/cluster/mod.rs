@@ -5,6 +5,7 @@ mod add;
 mod apply;
 mod cleanups;
 mod dead;
+mod disk_space;
 mod history;
 mod losses;
 mod machines;

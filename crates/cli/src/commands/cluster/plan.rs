@@ -12,6 +12,7 @@ use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
 use super::cleanups::unfinished_cleanups;
+use super::disk_space::too_little_space;
 use super::losses::{describe_losses, last_regions, losses};
 use super::machines::{describe, silent};
 use super::set_plan::{SetPlan, Transition, set_concerns, sets_text};
@@ -139,6 +140,9 @@ pub(super) async fn planned(
     concerns.extend(region_concerns(&current, &next, &known.sets));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     concerns.extend(too_few_partitions(&effect.nodes, next.partitions()));
+    for node in &effect.nodes {
+        concerns.extend(too_little_space(node, &status));
+    }
     concerns.extend(last_regions(client, &known, &next, &apply).await?);
     let transition = Transition {
         known: &known,

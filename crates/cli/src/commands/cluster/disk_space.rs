@@ -1,0 +1,55 @@
+//! Compares the data that a plan copies with the free disk space of the nodes.
+
+use quorate_protocol::ClusterStatus;
+use quorate_report::PlannedNode;
+
+use crate::output::human_bytes;
+
+/// Warns if the data that a node has to copy does not fit above its disk reserve.
+pub(super) fn too_little_space(node: &PlannedNode, status: &ClusterStatus) -> Option<String> {
+    let reported = status.nodes.iter().find(|one| one.name == node.name)?;
+    let reserve = reported.disk_reserve_bytes;
+    let room = reported.disk_free_bytes.saturating_sub(reserve);
+    // A node that does not know its free space reports no reserve.
+    (reserve > 0 && node.bytes_gained > room).then(|| {
+        format!(
+            "{} has to copy about {}, but has {} free above its disk reserve: free some space \
+             first, or the node may refuse writes, and the change may wait.",
+            node.name,
+            human_bytes(node.bytes_gained),
+            human_bytes(room)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::NodeStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_must_fit_above_the_reserve() {
+        let warns = |bytes_gained, disk_free_bytes, disk_reserve_bytes| {
+            let node = PlannedNode {
+                bytes_gained,
+                ..PlannedNode::default()
+            };
+            let reported = NodeStatus {
+                disk_free_bytes,
+                disk_reserve_bytes,
+                ..NodeStatus::default()
+            };
+            let status = ClusterStatus {
+                nodes: vec![reported],
+                ..ClusterStatus::default()
+            };
+            too_little_space(&node, &status).is_some()
+        };
+        assert!(!warns(20, 50, 30));
+        assert!(warns(21, 50, 30));
+        assert!(warns(1, 0, 30));
+        assert!(!warns(0, 0, 30));
+        assert!(!warns(21, 0, 0));
+    }
+}
