@@ -4,7 +4,7 @@
 use crate::error::LayoutError;
 use crate::form::Form;
 use crate::ids::{ClusterId, NodeId, Partition};
-use crate::machines;
+use crate::machines::{self, Machines};
 use crate::replication::{Alteration, ReplicationTable};
 use crate::ring::Ring;
 use crate::spec::{self, LayoutSpec, NodeSpec};
@@ -85,7 +85,8 @@ impl Layout {
     /// what a first layout of these nodes would give it. A node may differ from its share by one
     /// replica or by 5 %, whichever is more. The region's highest number of replicas per weight is
     /// still as low as possible. Nodes that keep a replica keep their order in its list, except
-    /// where the zones would no longer take turns.
+    /// where the zones would no longer take turns. Lists that grow beyond the default `n` may need
+    /// a few more moves, because they are first balanced at their old length.
     ///
     /// # Errors
     ///
@@ -150,20 +151,37 @@ impl Layout {
                 ring.lists().map(kept).collect()
             });
             let partitions = usize::from(self.partitions);
-            // Lists grow at their ends, which sets with fewer copies do not use. So new nodes first
-            // get their share of the shorter lists (rule A5).
-            let shorter = before.first().map_or(replicas, Vec::len);
-            let shorter = shorter.max(self.replicas.into());
-            if shorter < replicas.min(machines.len()) {
-                let lists = machines::assign(&self.nodes, &machines, partitions, shorter, &before);
-                let id = |&at: &u16| self.nodes[usize::from(at)].id;
-                before = Vec::from_iter(lists.iter().map(|list| list.iter().map(id).collect()));
-            }
+            self.rebalance_before_growth(&machines, replicas, &mut before);
             let lists = machines::assign(&self.nodes, &machines, partitions, replicas, &before);
             rings.push(Ring::new(region, &machines, &lists));
         }
         self.rings = rings.into();
         self.with_digest()
+    }
+
+    /// Rebalances the previous `lists` of a region, if they are about to grow to `replicas`. Lists
+    /// grow at their ends, so joining nodes would otherwise get nothing of the sets with fewer
+    /// copies (rule A5). Growth up to the default `n` needs no such step.
+    fn rebalance_before_growth(
+        &self,
+        machines: &Machines,
+        replicas: usize,
+        lists: &mut [Vec<NodeId>],
+    ) {
+        let length_before = lists.first().map_or(replicas, Vec::len);
+        let length = length_before.max(self.replicas.into());
+        if length >= replicas.min(machines.len()) {
+            return;
+        }
+        let balanced = machines::assign(&self.nodes, machines, lists.len(), length, lists);
+        for (list, balanced) in lists.iter_mut().zip(balanced) {
+            let id = |at: u16| self.nodes[usize::from(at)].id;
+            let balanced = Vec::from_iter(balanced.into_iter().map(id));
+            // A displaced node goes to the end of the list, where it needs no new copy.
+            list.retain(|node| !balanced.contains(node));
+            list.splice(..0, balanced);
+            list.truncate(replicas);
+        }
     }
 
     /// Sets the level, and with it the digest.

@@ -245,17 +245,20 @@ fn a5_equal_nodes_keep_their_three_copies_while_lists_grow_and_shrink() {
 }
 
 #[test]
-fn a5_nodes_that_join_while_lists_grow_get_their_share_of_all_sets() {
+fn a5_nodes_that_join_while_lists_grow_get_their_share_of_the_default_set() {
     let members = |count: usize| nodes(&vec![(1, 0); count]);
     let raise = [Alteration {
         set: named("shop"),
         to: copies(5),
     }];
-    for (before, after) in [(1, 5), (3, 5), (4, 5), (3, 6)] {
+    for (before, after) in [(1, 5), (3, 5), (4, 5), (3, 6), (5, 8), (6, 12)] {
         let small = first(64, 3, members(before));
         let grown = small.next_altered(members(after), &raise).unwrap();
         let held = all_primaries(&grown, &default_set()).concat();
         let share = held.len() / after;
+        // The new nodes copy their shares, or else each list gains only its two new replicas.
+        let moves_max = (64 * 5 * (after - before) / after).max(64 * 2);
+        assert!(diff(&small, &grown).unwrap().replicas_moved() <= moves_max);
         for node in grown.nodes() {
             let count = held.iter().filter(|id| **id == node.id).count();
             assert!(
