@@ -4,9 +4,10 @@ use std::net::{TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The range from `FIRST` to `LAST` lies below the kernel's ephemeral ports. So no outgoing
-/// connection takes one of these ports.
-const FIRST: u32 = 15_000;
-const LAST: u32 = 32_000;
+/// connection takes one of these ports. It also lies below the ports that `quorate dev` chooses for
+/// itself, which begin at 16,000.
+const FIRST: u32 = 10_000;
+const LAST: u32 = 15_800;
 
 /// Finds a base port such that the `count` ports after it are free for TCP and UDP.
 ///
