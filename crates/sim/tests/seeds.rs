@@ -131,7 +131,13 @@ fn seeds_with_alterations_hold() {
     let others = ["LayoutOvertaken", "join", "leave", "set chosen"];
     let sometimes = [&ALTERATIONS[..], &others[..]].concat();
     let repair_outlasts_a_lower_n = 179_868_332_100_000;
-    let seeds = [repair_outlasts_a_lower_n].into_iter().chain(0..60);
+    let leaf_turns_corrupt_during_a_cleanup = 940_000_906;
+    let seeds = [
+        repair_outlasts_a_lower_n,
+        leaf_turns_corrupt_during_a_cleanup,
+    ]
+    .into_iter()
+    .chain(0..60);
     hold(seeds.map(|seed| (seed, Profile::ALTERATIONS)), &sometimes);
 }
 

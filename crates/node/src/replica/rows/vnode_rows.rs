@@ -36,8 +36,9 @@ pub(crate) fn stored_vnodes(storage: &dyn Storage) -> Result<BTreeSet<VnodeId>, 
 /// Deletes the rows of one vnode, in slices.
 #[derive(Debug)]
 pub(crate) struct VnodeDeletion {
-    /// The ranges that are left, the next one last. Each begins at its first remaining row. A scan
-    /// from an earlier row would have to pass the delete markers of all rows in between.
+    /// The ranges that are left, the next one last. Each begins right after its last deleted row,
+    /// so that a scan passes no delete markers. It must not begin at the key of the next row,
+    /// because a scan could not skip that row if it became corrupt.
     left: Vec<(Family, Bounds)>,
 }
 
@@ -86,13 +87,15 @@ impl VnodeDeletion {
         let left = &mut self.left;
         for (index, (family, Bounds { from, to })) in left.iter().enumerate().rev() {
             let (mut next, has_whole_slice) = (None, batch.is_empty());
+            let mut rest_from = from.clone();
             let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {
                 if units == 0 {
-                    next = Some(row.to_vec());
+                    next = Some(rest_from.clone());
                     return ControlFlow::Break(());
                 }
                 units = units.saturating_sub(REMOVAL_UNITS);
                 batch.delete(*family, Bytes::copy_from_slice(row));
+                rest_from = [row, &[0]].concat();
                 ControlFlow::Continue(())
             });
             if let Some((row, _)) = skip_corrupt(visited, from)? {
@@ -125,6 +128,33 @@ mod tests {
 
     use super::*;
     use crate::replica::rows::{KeyRef, residual};
+
+    #[test]
+    fn a_row_that_becomes_corrupt_between_two_slices_is_deleted() {
+        let vnode = VnodeId {
+            partition: Partition(1),
+            set: ReplicaSetId(1),
+        };
+        let row = |number: u8| [keys::vnode_prefix(vnode), vec![number]].concat();
+        let disk = MemoryDisk::new();
+        let (mut storage, mut batch) = (disk.open(), Batch::new());
+        batch.put(Family::Tombstones, row(1), "");
+        batch.put(Family::Trees, row(1), "");
+        batch.put(Family::Trees, row(2), "");
+        disk.sync_up_to(storage.commit(batch, DurabilityLevel::Synced));
+
+        let mut deletion = VnodeDeletion::new(vnode);
+        let mut slice = || {
+            let mut batch = Batch::new();
+            let has_more = deletion.slice(&storage, 2 * REMOVAL_UNITS, &mut batch);
+            storage.commit(batch, DurabilityLevel::Written);
+            has_more.unwrap()
+        };
+        assert!(slice());
+        assert!(disk.corrupt(Family::Trees, &row(2)));
+        while slice() {}
+        assert_eq!(stored_vnodes(&storage).unwrap(), BTreeSet::new());
+    }
 
     #[test]
     fn the_residual_tombstones_of_a_vnode_are_deleted_and_those_of_its_neighbour_stay() {
