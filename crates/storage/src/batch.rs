@@ -140,8 +140,11 @@ impl IntoIterator for Batch {
     }
 }
 
-/// Applies a range delete to a map.
-pub(crate) fn remove_range<V>(entries: &mut BTreeMap<Bytes, V>, from: &Bytes, to: &Bytes) {
+/// Applies a range delete to a map: removes the keys with `from <= key < to`.
+///
+/// # Panics
+/// If `from > to`.
+pub fn remove_range<V>(entries: &mut BTreeMap<Bytes, V>, from: &Bytes, to: &Bytes) {
     let covered = entries.range::<Bytes, _>(from..to);
     for key in Vec::from_iter(covered.map(|(key, _)| key.clone())) {
         entries.remove(&key);

@@ -1,5 +1,4 @@
-//! The storage engine: an LSM tree (RocksDB) with group commit, and a deterministic in-memory
-//! engine, both behind the [`Storage`] trait.
+//! The [`Storage`] trait for storage engines, and a deterministic in-memory engine.
 //!
 //! A replica makes all its decisions on one thread. That thread must never wait for a disk. Reads
 //! are therefore synchronous, and writes are asynchronous: [`Storage::commit`] takes a [`Batch`]
@@ -52,7 +51,7 @@
 //! - A failed read returns an error. It never looks like an absent key, because a replica could
 //!   then treat a corrupt record as a deleted one.
 //!
-//! There are two engines: [`memory`] for the simulator, and `rocks` (feature `rocksdb`) for
+//! There are two engines: [`memory`] for the simulator, and the crate `quorate-rocks` for
 //! everything else. The engines do not interpret keys. The callers put the partition first in each
 //! key, so that a partition is one contiguous range.
 
@@ -61,17 +60,15 @@ mod error;
 mod level;
 pub mod memory;
 mod prefetch;
-#[cfg(feature = "rocksdb")]
-pub mod rocks;
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-pub use batch::{Batch, Op, OpKind};
+pub use batch::{Batch, Op, OpKind, remove_range};
 pub use error::StorageError;
 pub use level::Level;
-pub use prefetch::{Guide, Priority, Row, Shortcut, Ticket, Wanted, WantedRange};
+pub use prefetch::{Guide, Priority, Row, Shortcut, Ticket, TicketHandle, Wanted, WantedRange};
 
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.

@@ -55,7 +55,7 @@ pub struct WantedRange {
 
 impl WantedRange {
     /// The bounds of the range, and its guide.
-    pub(crate) fn split(&mut self) -> (RowRange<'_>, &mut Guide) {
+    pub fn split(&mut self) -> (RowRange<'_>, &mut Guide) {
         let range = RowRange {
             from: &self.from,
             to: self.to.as_deref(),
@@ -87,7 +87,7 @@ pub struct Ticket(Arc<AtomicBool>);
 
 impl Ticket {
     /// A ticket that is not done, and the engine's side of it.
-    pub(crate) fn new() -> (Ticket, TicketHandle) {
+    pub fn new() -> (Ticket, TicketHandle) {
         let is_done = Arc::new(AtomicBool::new(false));
         let handle = TicketHandle(Arc::downgrade(&is_done));
         (Ticket(is_done), handle)
@@ -101,14 +101,16 @@ impl Ticket {
 
 /// The engine's side of a [`Ticket`].
 #[derive(Debug)]
-pub(crate) struct TicketHandle(Weak<AtomicBool>);
+pub struct TicketHandle(Weak<AtomicBool>);
 
 impl TicketHandle {
-    pub(crate) fn is_cancelled(&self) -> bool {
+    /// Whether the ticket was dropped, so that the remaining reads can be skipped.
+    pub fn is_cancelled(&self) -> bool {
         self.0.strong_count() == 0
     }
 
-    pub(crate) fn finish(&self) {
+    /// Marks the ticket as done.
+    pub fn finish(&self) {
         if let Some(is_done) = self.0.upgrade() {
             is_done.store(true, Ordering::SeqCst);
         }

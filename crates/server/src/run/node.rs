@@ -12,7 +12,7 @@ use quorate_causal::ContextKey;
 use quorate_gossip::Gossip;
 use quorate_node::{Config, Limits, Node, newest_level};
 use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
-use quorate_storage::rocks::{self, Counters, OpenError};
+use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, Tuning};
 use quorate_trust::{CertificateManager, Files};
 use rand::RngCore;
@@ -306,7 +306,7 @@ fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> b
         let is_in_use = matches!(error, Open(OpenError::InUse { .. }) | OpenFiles { .. });
         has_neighbours && !is_of_process && !is_in_use
     } else {
-        has_neighbours || is_of_process || rocks::is_transient(&error.to_string())
+        has_neighbours || is_of_process || quorate_rocks::is_transient(&error.to_string())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Startup errors of a node.
 
 use crate::config::ConfigError;
+use quorate_rocks::OpenError;
 use quorate_storage::StorageError;
-use quorate_storage::rocks::OpenError;
 use quorate_transport::BindError;
 use std::io;
 use std::net::SocketAddr;

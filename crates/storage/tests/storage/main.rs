@@ -1,7 +1,5 @@
-//! Tests of the storage engines: what both guarantee, and what each does when disks fail.
+//! Tests of the in-memory engine.
 
 mod conformance;
-mod erasure;
-mod large_values;
 mod memory;
-mod rocks;
+mod model;

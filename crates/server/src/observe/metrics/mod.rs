@@ -37,7 +37,7 @@ use quorate_protocol::{
     Answer, KeyAnswer, KeyContent, PendingHints, Refusal, ReplicaRequest, Request,
 };
 use quorate_ring::NodeSpec;
-use quorate_storage::rocks::Counters;
+use quorate_rocks::Counters;
 
 pub(crate) use gateway::GatewayMetrics;
 pub(crate) use http::FrontendStats;

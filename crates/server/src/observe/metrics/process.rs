@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use prometheus_client::registry::Registry;
-use quorate_storage::rocks::Counters;
+use quorate_rocks::Counters;
 
 use super::table::{MICRO, StorageHistogram, or_unknown, scraped};
 

@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::Registry;
-use quorate_storage::rocks::{Counters, Distribution};
+use quorate_rocks::{Counters, Distribution};
 
 /// The bounds of the histogram buckets, in microseconds. They range from a read in memory to 30
 /// seconds, six times the default timeout.

@@ -3,7 +3,7 @@
 use quorate_node::newest_level;
 use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
-use quorate_storage::rocks::{self, OpenError, Readable, Rocks, RocksOptions};
+use quorate_rocks::{OpenError, Readable, Rocks, RocksOptions};
 use quorate_storage::{CommitEvent, Storage, StorageError};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -45,8 +45,8 @@ fn open_writable_or_read_only(
     let Checked { config, sizes, .. } = checked;
     let options = RocksOptions {
         durability: match config.durability {
-            Durability::Fsync => rocks::Durability::Fsync,
-            Durability::Os => rocks::Durability::Os,
+            Durability::Fsync => quorate_rocks::Durability::Fsync,
+            Durability::Os => quorate_rocks::Durability::Os,
         },
         block_cache_bytes: sizes.block_cache,
         // Replicas get the same writes. With equal buffers, they would all flush at once.
@@ -57,7 +57,7 @@ fn open_writable_or_read_only(
         databases_in_process: config.nodes_in_process,
     };
     let error = match open_writable(checked, options.clone(), events, queue) {
-        Err(error) if rocks::is_transient(&error.to_string()) => error,
+        Err(error) if quorate_rocks::is_transient(&error.to_string()) => error,
         result => return result,
     };
     // Discard the events of the database that failed to open.

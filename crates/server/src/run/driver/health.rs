@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{Symptom, Traffic};
+use quorate_rocks::is_transient;
 use quorate_storage::Stats;
-use quorate_storage::rocks::is_transient;
 
 use super::{Driver, wall_clock};
 use crate::host::neighbours::Neighbours;

@@ -17,10 +17,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use quorate_storage::Level;
 use rustix::fs::{FlockOperation, flock};
 
-use super::transient::is_transient;
-use crate::Level;
+use crate::transient::is_transient;
 
 const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
@@ -140,7 +140,7 @@ pub enum OpenError {
 }
 
 /// Makes an [`OpenError::Io`] from an error of the operating system.
-pub(super) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
+pub(crate) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
     move |source| OpenError::Io {
         doing,
@@ -161,7 +161,7 @@ enum State {
 /// A data directory that this process holds. Dropping it releases the lock, so it must outlive the
 /// database.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(crate) struct Directory {
     dir: PathBuf,
     /// Whether the database must still be created.
     fresh: bool,
@@ -176,7 +176,7 @@ pub(super) struct Directory {
 impl Directory {
     /// Locks the directory for this process. Creates the directory if it does not exist, and starts
     /// a new one if it is empty.
-    pub(super) fn claim(dir: &Path, readable: Readable) -> Result<Directory, OpenError> {
+    pub(crate) fn claim(dir: &Path, readable: Readable) -> Result<Directory, OpenError> {
         // Inspect the directory before it is locked as well as after, because creating the lock
         // file would already change it.
         inspect(dir, readable)?;
@@ -208,17 +208,17 @@ impl Directory {
     }
 
     /// The path of the database.
-    pub(super) fn database(&self) -> PathBuf {
+    pub(crate) fn database(&self) -> PathBuf {
         self.dir.join(DATABASE)
     }
 
     /// Whether the database must still be created.
-    pub(super) fn is_fresh(&self) -> bool {
+    pub(crate) fn is_fresh(&self) -> bool {
         self.fresh
     }
 
     /// Marks the directory as complete. Call it once the database exists.
-    pub(super) fn complete(&mut self) -> Result<(), OpenError> {
+    pub(crate) fn complete(&mut self) -> Result<(), OpenError> {
         let draft = self.dir.join(FORMAT_DRAFT);
         std::fs::rename(&draft, self.dir.join(FORMAT_FILE)).map_err(failed("rename", &draft))?;
         sync_dir(&self.dir)?;
@@ -226,8 +226,8 @@ impl Directory {
         Ok(())
     }
 
-    /// See [`crate::Storage::mark_level`].
-    pub(super) fn mark_level(&mut self, level: Level) -> Result<(), OpenError> {
+    /// See [`quorate_storage::Storage::mark_level`].
+    pub(crate) fn mark_level(&mut self, level: Level) -> Result<(), OpenError> {
         if level.number > self.level {
             self.draft_format(level)?;
             self.complete()?;
@@ -237,7 +237,7 @@ impl Directory {
     }
 
     /// Syncs the log files of the database, as far as the operating system can tell.
-    pub(super) fn sync_logs(&self) -> Result<(), OpenError> {
+    pub(crate) fn sync_logs(&self) -> Result<(), OpenError> {
         let database = self.database();
         let entries = std::fs::read_dir(&database).map_err(failed("read", &database))?;
         for entry in entries {

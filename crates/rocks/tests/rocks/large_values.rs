@@ -1,10 +1,9 @@
 //! Large values are stored in blob files, so that reads of other entries do not read them.
-#![cfg(feature = "rocksdb")]
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_storage::rocks::{Durability, Rocks, RocksOptions};
+use quorate_rocks::{Durability, Rocks, RocksOptions};
 use quorate_storage::{
     Batch, DiskSpace, DurabilityLevel, Family, Priority, Storage, StorageError, Wanted,
 };
@@ -12,7 +11,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{ColumnFamilyDescriptor, DB, Options};
 use tempfile::tempdir;
 
-use crate::rocks::READABLE;
+use crate::engine::READABLE;
 
 const LARGE: usize = 1 << 20;
 const COUNT: u32 = 64;
@@ -123,10 +122,6 @@ fn data_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "it bounds how long the tests wait for flushes and compactions"
-)]
 pub(crate) fn wait_until(mut done: impl FnMut() -> bool, otherwise: &str) {
     let began = Instant::now();
     while !done() {

@@ -20,7 +20,7 @@ const TRANSIENT: [Errno; 5] = [
 ];
 
 /// Whether the cause of a failed write, sync or open is transient. `reason` is the text of
-/// [`CommitEvent::DiskFailed`](crate::CommitEvent::DiskFailed), of an
+/// [`CommitEvent::DiskFailed`](quorate_storage::CommitEvent::DiskFailed), of an
 /// [`OpenError`](super::OpenError), or of an error of the operating system.
 ///
 /// After a transient failure the database can be closed and opened again. The new open recovers

@@ -19,7 +19,7 @@ use std::{fs, io};
 
 use rocksdb::perf::{PerfContext, PerfMetric};
 
-use super::{Counters, stopwatch};
+use crate::Counters;
 
 /// The disk becomes slow above the first mean, and fast again below the second one. A block from
 /// the page cache takes about 10 µs, and one from a local SSD about 100 µs.
@@ -37,7 +37,7 @@ const SLOW_AT_ONCE: Duration = Duration::from_millis(100);
 
 /// A read that takes this long hangs. The limit is low, because a lookup may need three reads
 /// before its request times out.
-pub(super) const HANG: Duration = Duration::from_secs(1);
+pub(crate) const HANG: Duration = Duration::from_secs(1);
 
 /// After such a read, the disk counts as hanging until this many probes in a row were fast.
 /// Otherwise an idle node would come back although its disk still hangs.
@@ -65,16 +65,16 @@ fn voluntary_switches() -> Option<std::ffi::c_long> {
 }
 
 /// The beginning of a lookup or a seek.
-pub(super) struct ReadStart {
+pub(crate) struct ReadStart {
     at: Instant,
     blocks_before: u64,
     switches_before: Option<std::ffi::c_long>,
 }
 
 impl ReadStart {
-    pub(super) fn now() -> Self {
+    pub(crate) fn now() -> Self {
         ReadStart {
-            at: stopwatch(),
+            at: Instant::now(),
             blocks_before: blocks_read(),
             switches_before: voluntary_switches(),
         }
@@ -92,7 +92,7 @@ impl ReadStart {
 
 /// The times of the latest reads. All threads that read share it.
 #[derive(Debug)]
-pub(super) struct ReadTimes {
+pub(crate) struct ReadTimes {
     origin: Instant,
     counters: Arc<Counters>,
     mean_ns: AtomicU64,
@@ -104,10 +104,10 @@ pub(super) struct ReadTimes {
 }
 
 impl ReadTimes {
-    pub(super) fn new(counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(counters: Arc<Counters>) -> Self {
         ReadTimes {
             counters,
-            origin: stopwatch(),
+            origin: Instant::now(),
             mean_ns: AtomicU64::new(0),
             is_slow: AtomicBool::new(false),
             probes_owed: AtomicU64::new(0),
@@ -117,7 +117,7 @@ impl ReadTimes {
 
     /// A lookup or a seek has ended. RocksDB does not tell whether it has read a blob file, so the
     /// caller does.
-    pub(super) fn finish(&self, start: &ReadStart, has_blob: bool) {
+    pub(crate) fn finish(&self, start: &ReadStart, has_blob: bool) {
         let reads = blocks_read().saturating_sub(start.blocks_before) + u64::from(has_blob);
         if reads > 0 {
             self.counters
@@ -153,8 +153,8 @@ impl ReadTimes {
 
     /// Times a read of a table file in the database's directory. An error is no hang, and the
     /// requests that meet it report it.
-    pub(super) fn probe(&self, dir: &Path) {
-        let began = stopwatch();
+    pub(crate) fn probe(&self, dir: &Path) {
+        let began = Instant::now();
         let _ = read_uncached(dir);
         self.count_probe(began.elapsed());
     }
@@ -168,18 +168,18 @@ impl ReadTimes {
         self.probes_owed.store(owed, Ordering::Relaxed);
     }
 
-    pub(super) fn is_slow(&self) -> bool {
+    pub(crate) fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
     }
 
     /// The time since a read of a file has last ended.
-    pub(super) fn since_last_read(&self) -> Duration {
+    pub(crate) fn since_last_read(&self) -> Duration {
         let last = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
         self.origin.elapsed().saturating_sub(last)
     }
 
     /// Whether a read has hung, and the disk has not passed its probes since.
-    pub(super) fn has_hung(&self) -> bool {
+    pub(crate) fn has_hung(&self) -> bool {
         self.probes_owed.load(Ordering::Relaxed) > 0
     }
 }

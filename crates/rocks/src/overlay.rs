@@ -6,13 +6,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-
-use crate::batch::remove_range;
-use crate::{Batch, CommitSeq, Family, OpKind};
+use quorate_storage::{Batch, CommitSeq, Family, OpKind, remove_range};
 
 /// The newest unwritten operation on each key.
 #[derive(Debug, Default)]
-pub(super) struct Overlay {
+pub(crate) struct Overlay {
     /// The last commit that changed the key, and the new value: `None` if the key was deleted.
     entries: [BTreeMap<Bytes, (CommitSeq, Option<Bytes>)>; Family::ALL.len()],
     /// Every unwritten operation in the order of sequence numbers. With it, the cost of
@@ -26,7 +24,7 @@ pub(super) struct Overlay {
 
 impl Overlay {
     /// Adds a batch. Sequence numbers must come in ascending order.
-    pub(super) fn note(&mut self, seq: CommitSeq, batch: &Batch) {
+    pub(crate) fn note(&mut self, seq: CommitSeq, batch: &Batch) {
         for op in batch.ops() {
             let entries = &mut self.entries[op.family as usize];
             let value = match &op.kind {
@@ -45,7 +43,7 @@ impl Overlay {
 
     /// The unwritten operation on a key: its new value, or `Some(None)` for a delete. `None` if
     /// there is none.
-    pub(super) fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
+    pub(crate) fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
         match self.entries[family as usize].get(key) {
             Some((_, value)) => Some(value),
             None => {
@@ -56,7 +54,7 @@ impl Overlay {
     }
 
     /// The unwritten range deletes that end after this key.
-    pub(super) fn deleted_from(
+    pub(crate) fn deleted_from(
         &self,
         family: Family,
         key: &[u8],
@@ -67,7 +65,7 @@ impl Overlay {
 
     /// The unwritten operations on the keys with `from <= key < to`, in key order. `from` must be
     /// below `to`.
-    pub(super) fn range<'a>(
+    pub(crate) fn range<'a>(
         &'a self,
         family: Family,
         from: &[u8],
@@ -82,7 +80,7 @@ impl Overlay {
     }
 
     /// Drops all operations up to this commit, because the database has them.
-    pub(super) fn forget_up_to(&mut self, seq: CommitSeq) {
+    pub(crate) fn forget_up_to(&mut self, seq: CommitSeq) {
         for ranges in &mut self.ranges {
             ranges.retain(|(of, _)| *of > seq);
         }
@@ -101,7 +99,7 @@ impl Overlay {
 
     /// Whether the overlay is empty.
     #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.order.is_empty() && self.entries.iter().all(BTreeMap::is_empty)
     }
 }

@@ -70,7 +70,7 @@ const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 1024];
 pub struct Counters {
     /// Committed batches.
     pub commits: AtomicU64,
-    /// The size of these batches, as in [`Batch::size_bytes`](crate::Batch::size_bytes).
+    /// The size of these batches, as in [`Batch::size_bytes`](quorate_storage::Batch::size_bytes).
     pub commit_bytes: AtomicU64,
     /// Writes with a sync, and syncs without a write.
     pub syncs: AtomicU64,
@@ -106,7 +106,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub(super) fn wrote(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
+    pub(crate) fn wrote(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
         self.commits.fetch_add(batches as u64, Ordering::Relaxed);
         self.commit_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.batches_per_write.count(batches as u64);
@@ -117,7 +117,7 @@ impl Counters {
         }
     }
 
-    pub(super) fn synced(&self, took: Duration) {
+    pub(crate) fn synced(&self, took: Duration) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.synced_us.count_us(took);
         let mean = (7 * self.sync_time() + took) / 8;
@@ -126,7 +126,7 @@ impl Counters {
     }
 
     /// The moving average of the duration of a sync.
-    pub(super) fn sync_time(&self) -> Duration {
+    pub(crate) fn sync_time(&self) -> Duration {
         Duration::from_micros(self.sync_mean_us.load(Ordering::Relaxed))
     }
 }

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
+use quorate_storage::{DiskSpace, Family};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
 
-use super::column;
-use super::space::{has_room_to_compact, number};
-use crate::{DiskSpace, Family};
+use crate::column;
+use crate::space::{has_room_to_compact, number};
 
 /// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
 /// share one compaction. Nodes make one call a second.
@@ -37,14 +37,14 @@ enum Place {
 /// The range tombstones of a database. Dropping this may cancel all background work of the
 /// database.
 #[derive(Debug)]
-pub(super) struct RangeTombstones {
+pub(crate) struct RangeTombstones {
     db: Arc<DB>,
     places: [Place; Family::ALL.len()],
     thread: Option<JoinHandle<()>>,
 }
 
 impl RangeTombstones {
-    pub(super) fn new(db: Arc<DB>) -> Self {
+    pub(crate) fn new(db: Arc<DB>) -> Self {
         RangeTombstones {
             db,
             // The last process may have ended before its compaction.
@@ -54,17 +54,13 @@ impl RangeTombstones {
     }
 
     /// Notes that a range delete was written.
-    pub(super) fn note(&mut self, family: Family) {
+    pub(crate) fn note(&mut self, family: Family) {
         let calls_left = DEBOUNCE_CALLS;
         self.places[family as usize] = Place::Memtable { calls_left };
     }
 
     /// Starts the flush and the compactions that are due, unless earlier ones are still running.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a manual compaction blocks, and the committer must not; `drop` joins this thread"
-    )]
-    pub(super) fn compact(&mut self, disk: DiskSpace) {
+    pub(crate) fn compact(&mut self, disk: DiskSpace) {
         for place in &mut self.places {
             if let Place::Memtable { calls_left } = place {
                 *calls_left = calls_left.saturating_sub(1);

@@ -1,5 +1,4 @@
 //! The RocksDB engine on a real file system: what survives, what is refused, and how it fails.
-#![cfg(feature = "rocksdb")]
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -8,7 +7,7 @@ use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use quorate_storage::rocks::{Durability, OpenError, Readable, Rocks, RocksOptions};
+use quorate_rocks::{Durability, OpenError, Readable, Rocks, RocksOptions};
 use quorate_storage::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Priority, Shortcut, Storage,
     StorageError, Wanted,
@@ -573,7 +572,7 @@ fn a_failed_write_stops_writes() {
     // a full disk. The shell counts the limit in blocks of 512 or 1024 bytes. Both limits are above
     // what an open needs, and below what the test then writes.
     let script = "trap '' XFSZ; ulimit -f 1024; \
-         exec \"$0\" --exact rocks::a_failed_write_stops_writes --nocapture";
+         exec \"$0\" --exact engine::a_failed_write_stops_writes --nocapture";
     let limited = Command::new("sh")
         .args(["-c", script])
         .arg(std::env::current_exe().unwrap())

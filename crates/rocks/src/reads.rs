@@ -14,7 +14,7 @@ const COUNTED_BYTES_MIN: usize = 4 << 10;
 
 /// The number of bytes in use. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ReadMemory(Arc<AtomicUsize>);
+pub(crate) struct ReadMemory(Arc<AtomicUsize>);
 
 /// An entry, which counts until it is dropped.
 struct Counted {
@@ -23,12 +23,12 @@ struct Counted {
 }
 
 impl ReadMemory {
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Returns the same bytes. They count until their last slice is dropped.
-    pub(super) fn count(&self, entry: Bytes) -> Bytes {
+    pub(crate) fn count(&self, entry: Bytes) -> Bytes {
         if entry.len() < COUNTED_BYTES_MIN {
             return entry;
         }

@@ -1,4 +1,4 @@
-//! Physical erasure of deleted entries, for [`Storage::erase_deleted`](crate::Storage).
+//! Physical erasure of deleted entries, for [`Storage::erase_deleted`](quorate_storage::Storage).
 //!
 //! 1. A flush of all memtables makes the files of the write-ahead log obsolete.
 //! 2. A manual compaction of each family to its last level drops the deleted entries, their
@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{Builder, JoinHandle};
 
+use quorate_storage::{CommitSeq, DiskSpace, Family};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
 
-use super::column;
-use super::space::{has_room_to_compact, number};
-use crate::{CommitSeq, DiskSpace, Family};
+use crate::column;
+use crate::space::{has_room_to_compact, number};
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -29,14 +29,14 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 12;
 
 /// The commit numbers that the core's thread and the committer share.
 #[derive(Debug, Default)]
-pub(super) struct ErasedUpTo {
+pub(crate) struct ErasedUpTo {
     wanted: AtomicU64,
     done: AtomicU64,
 }
 
 impl ErasedUpTo {
     /// Requests an erasure up to a commit that is written. Returns whether it is done.
-    pub(super) fn request(&self, seq: CommitSeq) -> bool {
+    pub(crate) fn request(&self, seq: CommitSeq) -> bool {
         self.wanted.fetch_max(seq.0, Ordering::SeqCst);
         self.done.load(Ordering::SeqCst) >= seq.0
     }
@@ -44,7 +44,7 @@ impl ErasedUpTo {
 
 /// The erasures of a database. Dropping this may cancel all background work of the database.
 #[derive(Debug)]
-pub(super) struct Erasure {
+pub(crate) struct Erasure {
     db: Arc<DB>,
     up_to: Arc<ErasedUpTo>,
     /// The last commit that the running erasure covers.
@@ -59,7 +59,7 @@ pub(super) struct Erasure {
 }
 
 impl Erasure {
-    pub(super) fn new(db: Arc<DB>, up_to: Arc<ErasedUpTo>) -> Self {
+    pub(crate) fn new(db: Arc<DB>, up_to: Arc<ErasedUpTo>) -> Self {
         Erasure {
             db,
             up_to,
@@ -72,13 +72,13 @@ impl Erasure {
     }
 
     /// Whether all blob files must be rewritten, however little garbage they have.
-    pub(super) fn collects_blobs(&self) -> bool {
+    pub(crate) fn collects_blobs(&self) -> bool {
         self.old_files.is_some()
     }
 
     /// Starts or ends a step, without waiting for it. A step that has failed starts again, with an
     /// exponential backoff. The committer calls this about once a second.
-    pub(super) fn advance(&mut self, disk: DiskSpace) {
+    pub(crate) fn advance(&mut self, disk: DiskSpace) {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             match thread.join().unwrap_or_else(|_| Err("a panic".into())) {
                 Ok(files) => (self.old_files, self.failures) = (Some(files), 0),
@@ -103,10 +103,6 @@ impl Erasure {
     }
 
     /// Starts the thread, if an erasure is wanted and the disk has room for its compactions.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a manual compaction blocks, and the committer must not; `drop` joins this thread"
-    )]
     fn start(&mut self, disk: DiskSpace) {
         self.goal = self.up_to.wanted.load(Ordering::SeqCst);
         let has_room = |family| has_room_to_compact(&self.db, family, disk);

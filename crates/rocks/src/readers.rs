@@ -12,12 +12,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
+use quorate_storage::{Family, Priority, Row, Shortcut, Ticket, TicketHandle, Wanted};
 use rocksdb::{DB, ReadOptions, ReadTier};
 
-use super::read_times::{HANG, ReadTimes};
-use super::{Counters, column, lookup, seek, stopwatch};
-use crate::prefetch::TicketHandle;
-use crate::{Family, Priority, Row, Shortcut, Ticket, Wanted};
+use crate::read_times::{HANG, ReadTimes};
+use crate::{Counters, column, lookup, seek};
 
 /// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
 const READERS_MAX: usize = 32;
@@ -34,7 +33,7 @@ const BACKGROUND_BYTES_MAX: usize = 4 << 20;
 const REQUEST_CACHE_SHARE: u64 = 2;
 
 /// Called on a reader's thread when a ticket is done.
-pub(super) type OnPrefetched = Box<dyn Fn() + Send + Sync>;
+pub(crate) type OnPrefetched = Box<dyn Fn() + Send + Sync>;
 
 struct Task {
     ticket: TicketHandle,
@@ -150,7 +149,7 @@ impl State {
         let task = Task {
             ticket: handle,
             priority,
-            began: stopwatch(),
+            began: Instant::now(),
             rest: wanted.into(),
             running: 0,
             bytes_left: match priority {
@@ -187,10 +186,6 @@ impl Shared {
     }
 
     /// Wakes or starts one more reader if there is work for it. That reader does the same.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a read blocks, and the core's thread must not; `Readers::drop` joins the threads"
-    )]
     fn add_reader(self: &Arc<Self>, state: &mut State) {
         if (state.next_priority().is_none() && state.probe != Probe::Due) || state.is_closing {
             return;
@@ -230,7 +225,7 @@ impl Shared {
                     .expect("nothing panics under this lock");
                 continue;
             };
-            state.busy_since[index] = Some(stopwatch());
+            state.busy_since[index] = Some(Instant::now());
             self.add_reader(&mut state);
             drop(state);
             let mut more = Vec::new();
@@ -272,7 +267,7 @@ impl Shared {
             return 0;
         }
         let mut rows = seek(&self.db, &self.times, family, range);
-        let (mut bytes, mut noted_at) = (0, stopwatch());
+        let (mut bytes, mut noted_at) = (0, Instant::now());
         while let Some((key, value)) = rows.item() {
             bytes += key.len() + value.len();
             if guide(key, value, more) == ControlFlow::Break(()) || bytes >= BACKGROUND_BYTES_MAX {
@@ -280,7 +275,7 @@ impl Shared {
             }
             // A long range that makes progress does not hang.
             if noted_at.elapsed() > HANG / 8 {
-                noted_at = stopwatch();
+                noted_at = Instant::now();
                 self.state().busy_since[index] = Some(noted_at);
             }
             if range.reverse {
@@ -294,7 +289,7 @@ impl Shared {
 }
 
 /// The handle of the core's thread to the readers. They are started when they are needed.
-pub(super) struct Readers {
+pub(crate) struct Readers {
     shared: Arc<Shared>,
     cache_only: ReadOptions,
 }
@@ -306,7 +301,7 @@ impl fmt::Debug for Readers {
 }
 
 impl Readers {
-    pub(super) fn new(
+    pub(crate) fn new(
         db: Arc<DB>,
         times: Arc<ReadTimes>,
         counters: Arc<Counters>,
@@ -332,7 +327,7 @@ impl Readers {
     }
 
     /// Whether RocksDB can look up a row without reading a file.
-    pub(super) fn is_cached(&self, family: Family, key: &[u8]) -> bool {
+    pub(crate) fn is_cached(&self, family: Family, key: &[u8]) -> bool {
         let db = &self.shared.db;
         let (column, options) = (column(db, family), &self.cache_only);
         match db.get_pinned_cf_opt(column, key, options) {
@@ -347,7 +342,7 @@ impl Readers {
     }
 
     /// Queues reads. Returns `None` if there are none, or if no reader can be started.
-    pub(super) fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+    pub(crate) fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
         if wanted.is_empty() {
             return None;
         }
@@ -359,7 +354,7 @@ impl Readers {
 
     /// Frees the memory of cancelled tickets, and probes a disk that has hung. It is called about
     /// once a second.
-    pub(super) fn tick(&self) {
+    pub(crate) fn tick(&self) {
         let mut state = self.shared.state();
         state.drop_cancelled();
         if self.shared.times.has_hung() && state.probe != Probe::Running {
@@ -368,8 +363,8 @@ impl Readers {
         }
     }
 
-    /// See [`Stats::reads_hang`](crate::Stats::reads_hang).
-    pub(super) fn reads_hang(&self) -> bool {
+    /// See [`Stats::reads_hang`](quorate_storage::Stats::reads_hang).
+    pub(crate) fn reads_hang(&self) -> bool {
         self.has_hanging_read() || self.shared.times.has_hung()
     }
 

@@ -45,16 +45,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use quorate_storage::{
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level, Op,
+    OpKind, Priority, Row, RowRange, Shortcut, Stats, Storage, StorageError, Ticket, Visitor,
+    Wanted,
+};
 use rocksdb::{
     ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, WriteBatch,
     WriteOptions,
 };
 
-use crate::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level, Op,
-    OpKind, Priority, Row, RowRange, Shortcut, Stats, Storage, StorageError, Ticket, Visitor,
-    Wanted,
-};
 use committer::{Committer, Log, Queued};
 use directory::Directory;
 use erasure::{ErasedUpTo, Erasure};
@@ -71,12 +71,12 @@ pub use directory::{OpenError, Readable};
 pub use options::{Durability, RocksOptions};
 pub use transient::is_transient;
 
-/// An open database. See the [module](self).
+/// An open database. See the [crate documentation](crate).
 ///
 /// ```
 /// use std::sync::mpsc::channel;
 ///
-/// use quorate_storage::rocks::{Readable, Rocks, RocksOptions};
+/// use quorate_rocks::{Readable, Rocks, RocksOptions};
 /// use quorate_storage::{Batch, CommitEvent, Family, DurabilityLevel, Storage};
 ///
 /// # let dir = tempfile::tempdir()?;
@@ -682,7 +682,7 @@ impl RocksLog {
 
     /// Writes without a sync. Returns false, and writes nothing, if the write would have to wait.
     fn write_without_waiting(&mut self, batches: &[Queued]) -> Result<bool, String> {
-        let began = stopwatch();
+        let began = Instant::now();
         match self.db.write_opt(self.joined(batches), &self.no_wait) {
             Ok(()) => {
                 self.counters
@@ -712,7 +712,7 @@ impl RocksLog {
 impl Log for RocksLog {
     fn write(&mut self, batches: &[Queued], sync: bool) -> Result<(), String> {
         let options = if sync { &self.synced } else { &self.unsynced };
-        let began = stopwatch();
+        let began = Instant::now();
         self.db
             .write_opt(self.joined(batches), options)
             .map_err(rocksdb::Error::into_string)?;
@@ -726,7 +726,7 @@ impl Log for RocksLog {
     }
 
     fn sync(&mut self) -> Result<(), String> {
-        let began = stopwatch();
+        let began = Instant::now();
         self.db
             .flush_wal(true)
             .map_err(rocksdb::Error::into_string)?;
@@ -748,12 +748,4 @@ impl Log for RocksLog {
 
 fn size_of(batches: &[Queued]) -> usize {
     batches.iter().map(|queued| queued.batch.size_bytes()).sum()
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "for metrics, and to decide on prefetch: no result of a read depends on it"
-)]
-fn stopwatch() -> Instant {
-    Instant::now()
 }

@@ -1,11 +1,10 @@
 //! The RocksDB settings, and the reasons for them.
 
+use quorate_storage::Family;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
     DBRecoveryMode, Env, LogLevel, LruCacheOptions, Options,
 };
-
-use crate::Family;
 
 /// When a batch counts as written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -15,7 +14,7 @@ pub enum Durability {
     Fsync,
     /// The operating system syncs when it decides to, commonly within half a minute. Written
     /// batches survive a process crash, but not a power loss. A
-    /// [`DurabilityLevel::Synced`](crate::DurabilityLevel::Synced) still forces a sync.
+    /// [`DurabilityLevel::Synced`](quorate_storage::DurabilityLevel::Synced) still forces a sync.
     Os,
 }
 
@@ -79,14 +78,14 @@ const DELETIONS_SHARE: f64 = 0.5;
 /// blocks. A seek reads the data block of the next entry even if that entry is outside of the
 /// range. With an 8 MiB value in that block, each seek would read 8 MiB. Smaller values stay in the
 /// data blocks, because a value in a blob file costs a second read.
-pub(super) const BLOB_BYTES_MIN: u64 = 16 << 10;
+pub(crate) const BLOB_BYTES_MIN: u64 = 16 << 10;
 
 /// A value that exceeds its shard of the block cache empties the shard, and is not kept. The event
 /// loop would then read it again after its prefetch. RocksDB's default is 512 KiB.
 const CACHE_SHARD_BYTES_MIN: usize = 64 << 20;
 
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
-pub(super) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
+pub(crate) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 
 /// The highest rate at which flushes and compactions write.
 const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
@@ -101,10 +100,6 @@ const LEVEL0_SLOWDOWN_FILES: i32 = 12;
 const COMPACTION_NICENESS: i32 = 6;
 
 /// Gives the process this many threads for compactions.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "new threads inherit the priority of this thread, which ends at once"
-)]
 fn start_compaction_threads(count: i32) {
     let start = move || {
         // On other systems, this would change the whole process.
@@ -121,7 +116,7 @@ fn start_compaction_threads(count: i32) {
 }
 
 /// Settings of the database as a whole.
-pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
+pub(crate) fn database(options: &RocksOptions, create: bool) -> Options {
     // From `LEVEL0_SLOWDOWN_FILES` on, writes get this rate. RocksDB lowers it by a fifth whenever
     // the compaction debt grows. Its default is the whole rate of the rate limiter.
     //
@@ -176,7 +171,7 @@ pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
 }
 
 /// The column families with their settings. All share one cache.
-pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
+pub(crate) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
     let shards = (options.block_cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
     let mut cache = LruCacheOptions::default();
     cache.set_capacity(options.block_cache_bytes);

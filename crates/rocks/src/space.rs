@@ -8,11 +8,11 @@
 //! garbage. With half of the files and 1.5 GB of values, RocksDB moved four bytes for each byte
 //! that was written. So the cutoff is 0 until there is enough garbage, or an erasure needs it.
 
+use quorate_storage::{DiskSpace, Family};
 use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
 
-use super::column;
-use super::options::COMPACTION_BYTES_MAX;
-use crate::{DiskSpace, Family};
+use crate::column;
+use crate::options::COMPACTION_BYTES_MAX;
 
 /// The families with blob files.
 const FAMILIES: [Family; 2] = [Family::Records, Family::Hints];
@@ -34,7 +34,7 @@ const LEVEL_0_FILES: u64 = 4;
 
 /// What was started to free space.
 #[derive(Debug, Default)]
-pub(super) struct Space {
+pub(crate) struct Space {
     calls_since_flush: u32,
     /// Whether RocksDB compacts each file of level 0 at once.
     is_compacting_early: bool,
@@ -45,7 +45,7 @@ pub(super) struct Space {
 impl Space {
     /// Starts what is useful now. RocksDB does the work in the background. While `is_erasing`, it
     /// rewrites all blob files, the oldest first.
-    pub(super) fn free(&mut self, db: &DB, disk: DiskSpace, is_erasing: bool) {
+    pub(crate) fn free(&mut self, db: &DB, disk: DiskSpace, is_erasing: bool) {
         let flushed = self.flush(db, disk);
         let flushed = flushed.and_then(|()| self.compact_early(db, disk.is_nearly_full));
         let families = FAMILIES.iter().zip(&mut self.cutoffs);
@@ -115,13 +115,13 @@ impl Space {
 }
 
 /// A property of RocksDB that is a number, or 0 if it is unknown.
-pub(super) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
+pub(crate) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     let text = db.property_value_cf(family, property).ok().flatten();
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Whether the disk has room for a manual compaction of a family.
-pub(super) fn has_room_to_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
+pub(crate) fn has_room_to_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
     let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
     table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
 }
@@ -175,8 +175,8 @@ fn collect_garbage(
 mod tests {
     use rocksdb::WaitForCompactOptions;
 
-    use super::super::{RocksOptions, options};
     use super::*;
+    use crate::{RocksOptions, options};
 
     /// Writes one file of level 0, and returns their number once no compaction is left to do.
     fn level_0_files_after_flush(db: &DB) -> u64 {

@@ -1,16 +1,15 @@
 //! After an erasure, no file of the database contains a deleted value.
-#![cfg(feature = "rocksdb")]
 
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 
-use quorate_storage::rocks::{Rocks, RocksOptions};
+use quorate_rocks::{Rocks, RocksOptions};
 use quorate_storage::{Batch, CommitEvent, CommitSeq, DurabilityLevel, Family, Storage};
 use tempfile::tempdir;
 
+use crate::engine::READABLE;
 use crate::large_values::{ENOUGH, noise, wait_until};
-use crate::rocks::READABLE;
 
 /// A value in a table, and one in a blob file.
 const SIZES: [usize; 2] = [200, 40_000];

@@ -18,8 +18,9 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use super::Durability;
-use crate::{Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo};
+use quorate_storage::{Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo};
+
+use crate::Durability;
 
 /// How many bytes go into one write. With a much higher limit, the first batch of a write would
 /// wait for the bytes of the last one, and a write would exceed the memory for write buffers. With
@@ -40,14 +41,14 @@ const GATHER_MAX: Duration = Duration::from_millis(3);
 
 /// A batch that was committed and not yet written.
 #[derive(Debug)]
-pub(super) struct Queued {
-    pub(super) seq: CommitSeq,
-    pub(super) batch: Batch,
-    pub(super) level: DurabilityLevel,
+pub(crate) struct Queued {
+    pub(crate) seq: CommitSeq,
+    pub(crate) batch: Batch,
+    pub(crate) level: DurabilityLevel,
 }
 
 /// The log that the committer writes to: the database, or in tests a log that fails on command.
-pub(super) trait Log: Send + 'static {
+pub(crate) trait Log: Send + 'static {
     /// Writes all of these batches in order, or none of them. With `sync`, waits until they and all
     /// earlier batches are on the disk.
     fn write(&mut self, batches: &[Queued], sync: bool) -> Result<(), String>;
@@ -64,7 +65,7 @@ pub(super) trait Log: Send + 'static {
 
 /// The callback for commit events. It runs on the committer's thread, which commits nothing until
 /// the callback returns.
-pub(super) type OnEvent = Box<dyn Fn(CommitEvent) + Send>;
+pub(crate) type OnEvent = Box<dyn Fn(CommitEvent) + Send>;
 
 #[derive(Debug, Default)]
 struct Inbox {
@@ -95,7 +96,7 @@ impl Shared {
 
 /// The handle of the core's thread to the committer.
 #[derive(Debug)]
-pub(super) struct Committer {
+pub(crate) struct Committer {
     shared: Arc<Shared>,
     /// `None` once the thread was joined. The thread returns the reason if it failed.
     thread: Option<JoinHandle<Result<(), String>>>,
@@ -103,11 +104,7 @@ pub(super) struct Committer {
 
 impl Committer {
     /// Starts the thread.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a sync blocks, and the core's thread must not; `close` joins this thread"
-    )]
-    pub(super) fn start(
+    pub(crate) fn start(
         log: impl Log,
         durability: Durability,
         on_event: OnEvent,
@@ -131,7 +128,7 @@ impl Committer {
     }
 
     /// Queues batches for the committer.
-    pub(super) fn push(&self, batches: &mut Vec<Queued>) {
+    pub(crate) fn push(&self, batches: &mut Vec<Queued>) {
         let mut inbox = self.shared.inbox();
         if inbox.ended {
             batches.clear();
@@ -144,7 +141,7 @@ impl Committer {
     }
 
     /// Lets the committer free the space of deleted and replaced entries.
-    pub(super) fn free_space(&self, disk: DiskSpace) {
+    pub(crate) fn free_space(&self, disk: DiskSpace) {
         let mut inbox = self.shared.inbox();
         inbox.disk = Some(disk);
         if mem::take(&mut inbox.idle) {
@@ -153,13 +150,13 @@ impl Committer {
     }
 
     /// Whether the committer was closed.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.thread.is_none()
     }
 
     /// Waits until all queued batches are written and synced, and ends the thread. Fails if a write
     /// failed, now or earlier. A second call does nothing.
-    pub(super) fn close(&mut self) -> Result<(), String> {
+    pub(crate) fn close(&mut self) -> Result<(), String> {
         let Some(thread) = self.thread.take() else {
             return Ok(());
         };
@@ -254,10 +251,6 @@ impl<L: Log> CommitterThread<L> {
     }
 
     /// Writes these batches at once, and reports the progress.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the duration of a write decides how long to gather, and changes no result"
-    )]
     fn commit(&mut self, batches: &[Queued]) -> Result<(), String> {
         let first = batches.first().expect("there is work").seq;
         let last = batches.last().expect("there is work").seq;
@@ -309,7 +302,7 @@ mod tests {
     use std::sync::mpsc::{Receiver, Sender, channel};
 
     use super::*;
-    use crate::Family;
+    use quorate_storage::Family;
 
     /// A call that reached the log: a write with its sequence numbers and whether it syncs, or a
     /// sync alone.

@@ -9,12 +9,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::OpenError;
-use super::directory::failed;
+use crate::OpenError;
+use crate::directory::failed;
 
 /// The directory of an open database.
 #[derive(Debug)]
-pub(super) struct LiveFiles {
+pub(crate) struct LiveFiles {
     path: PathBuf,
     /// The directory that the path named when the database was opened.
     opened: File,
@@ -24,7 +24,7 @@ pub(super) struct LiveFiles {
 
 impl LiveFiles {
     /// `path` is the directory of a database that was just opened.
-    pub(super) fn new(path: PathBuf) -> Result<LiveFiles, OpenError> {
+    pub(crate) fn new(path: PathBuf) -> Result<LiveFiles, OpenError> {
         let opened = File::open(&path).map_err(failed("open", &path))?;
         let log = PathBuf::new();
         Ok(LiveFiles { path, opened, log })
@@ -34,7 +34,7 @@ impl LiveFiles {
     ///
     /// # Errors
     /// What is missing, and what to do.
-    pub(super) fn check(&mut self) -> Result<(), String> {
+    pub(crate) fn check(&mut self) -> Result<(), String> {
         match self.is_complete() {
             // The file system may be slow or refuse access for a moment. A write reports that.
             Ok(true) | Err(_) => Ok(()),

@@ -1,0 +1,121 @@
+//! Compares the RocksDB engine with the reference model.
+
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use quorate_rocks::{Durability, Rocks, RocksOptions};
+use quorate_storage::{CommitEvent, CommitSeq, DurabilityLevel, Family, Storage};
+use tempfile::TempDir;
+
+use crate::model::{Engine, Step, conforms, empty_ranges, step};
+
+struct OnDisk {
+    dir: TempDir,
+    durability: Durability,
+    open: Option<(Rocks, Receiver<CommitEvent>)>,
+    written: CommitSeq,
+}
+
+impl OnDisk {
+    fn new(durability: Durability) -> Self {
+        let mut engine = OnDisk {
+            dir: tempfile::tempdir().unwrap(),
+            durability,
+            open: None,
+            written: CommitSeq(0),
+        };
+        engine.reopen();
+        engine
+    }
+
+    fn note(&mut self, events: &[CommitEvent]) {
+        if let Some(CommitEvent::Durable(durable_up_to)) = events.last() {
+            self.written = durable_up_to.written;
+        }
+    }
+}
+
+impl Engine for OnDisk {
+    type Storage = Rocks;
+
+    fn storage(&mut self) -> &mut Rocks {
+        &mut self.open.as_mut().unwrap().0
+    }
+
+    fn events(&mut self) -> Vec<CommitEvent> {
+        let (rocks, reports) = self.open.as_mut().unwrap();
+        let mut events: Vec<CommitEvent> = reports.try_iter().collect();
+        events.extend(rocks.submit());
+        self.note(&events);
+        events
+    }
+
+    fn settled(&mut self, last: CommitSeq) -> Vec<CommitEvent> {
+        let mut events = self.events();
+        while self.written < last {
+            let event = self
+                .open
+                .as_ref()
+                .unwrap()
+                .1
+                .recv_timeout(Duration::from_secs(30));
+            events.push(event.expect("the committer reports within its time"));
+            self.note(&events);
+        }
+        events
+    }
+
+    fn reopen(&mut self) {
+        if let Some((rocks, _)) = self.open.take() {
+            rocks.close().unwrap();
+        }
+        let (tell, events) = channel();
+        let on_event = Box::new(move |event| drop(tell.send(event)));
+        let options = RocksOptions {
+            durability: self.durability,
+            ..RocksOptions::default()
+        };
+        let rocks =
+            Rocks::open(self.dir.path(), crate::engine::READABLE, options, on_event).unwrap();
+        self.open = Some((rocks, events));
+        self.written = CommitSeq(0);
+    }
+}
+
+proptest! {
+    // An open takes some tens of milliseconds, so there are fewer cases.
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn rocks_conforms(steps in vec(step(), 0..60), fsync in any::<bool>()) {
+        let durability = if fsync { Durability::Fsync } else { Durability::Os };
+        conforms(&mut OnDisk::new(durability), steps)?;
+    }
+}
+
+#[test]
+fn scans_skip_a_deleted_range_before_and_after_it_is_written() {
+    let family = Family::Records;
+    let puts = (0..9).map(|key| (family, vec![key], Some(vec![key])));
+    let mut steps = vec![
+        Step::Commit(puts.collect(), DurabilityLevel::Written),
+        Step::Settle,
+    ];
+    steps.push(Step::DeleteRange(family, [3, 2, 5, 4].map(|key| vec![key])));
+    steps.push(Step::DeleteRange(family, [0, 4, 7, 5].map(|key| vec![key])));
+    for next in [Step::Settle, Step::Reopen, Step::Advance] {
+        for (from, to) in (0..9).flat_map(|from| (from..10).map(move |to| (from, to))) {
+            let visit = |reverse| Step::Visit(family, vec![from], Some(vec![to]), reverse, 9);
+            steps.extend([visit(false), visit(true), Step::Get(family, vec![to])]);
+        }
+        steps.push(next);
+    }
+    conforms(&mut OnDisk::new(Durability::Os), steps).unwrap();
+}
+
+#[test]
+fn rocks_takes_empty_ranges() {
+    empty_ranges(OnDisk::new(Durability::Os).storage()).unwrap();
+}

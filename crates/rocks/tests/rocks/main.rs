@@ -1,0 +1,8 @@
+//! Tests of the RocksDB engine, including disk failures.
+
+mod conformance;
+mod engine;
+mod erasure;
+mod large_values;
+#[path = "../../../storage/tests/storage/model.rs"]
+mod model;
