@@ -1,12 +1,13 @@
 //! A child process that ends with the test that started it.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process};
 
 /// How often [`wait_until`] checks its condition. Most waits take tenths of a second, and a check
 /// is cheap.
@@ -114,7 +115,7 @@ impl Process {
             maximum,
         };
         let pid = Pid::from_child(&self.child);
-        prlimit(Some(pid), resource, limit)
+        set_limit(pid, resource, limit)
             .unwrap_or_else(|error| panic!("a limit of {resource:?} for {pid:?}: {error}"));
     }
 
@@ -154,6 +155,16 @@ impl Process {
         self.signal(Signal::KILL);
         self.ended(Duration::from_secs(10));
     }
+}
+
+#[cfg(target_os = "linux")]
+fn set_limit(pid: Pid, resource: Resource, limit: Rlimit) -> io::Result<Rlimit> {
+    Ok(rustix::process::prlimit(Some(pid), resource, limit)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn set_limit(_pid: Pid, _resource: Resource, _limit: Rlimit) -> io::Result<Rlimit> {
+    Err(io::Error::other("limiting another process requires Linux"))
 }
 
 impl Drop for Process {

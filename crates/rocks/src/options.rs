@@ -97,6 +97,7 @@ const LEVEL0_SLOWDOWN_FILES: i32 = 12;
 /// Compactions run at this much lower a priority than requests. On busy cores, each then gets about
 /// a quarter of the time of another thread. RocksDB's own choice, 19, leaves them 1.5 %, and
 /// level 0 grows for as long as the load lasts.
+#[cfg(target_os = "linux")]
 const COMPACTION_NICENESS: i32 = 6;
 
 /// Gives the process this many threads for compactions.

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use nix::unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid};
+use nix::unistd::{Gid, Uid, geteuid};
 use quorate_backup::{
     Backups, CreateOptions, Created, Damage, Error, KeepRule, Key, Manifest, Progress,
     PruneOptions, Repository, RestoreOptions, directory_of,
@@ -257,10 +257,20 @@ fn act_as_owner(place: &str) -> Result<(), Failure> {
     if user.is_root() {
         return Ok(());
     }
-    let changed = setgroups(&[group])
-        .and_then(|()| setgid(group))
-        .and_then(|()| setuid(user));
-    changed.map_err(|error| failed(error.into()))
+    switch_user(user, group).map_err(failed)
+}
+
+#[cfg(target_os = "linux")]
+fn switch_user(user: Uid, group: Gid) -> std::io::Result<()> {
+    nix::unistd::setgroups(&[group])?;
+    nix::unistd::setgid(group)?;
+    Ok(nix::unistd::setuid(user)?)
+}
+
+/// Without `setgroups`, the process would keep root's supplementary groups.
+#[cfg(not(target_os = "linux"))]
+fn switch_user(_user: Uid, _group: Gid) -> std::io::Result<()> {
+    Err(std::io::Error::other("switching users requires Linux"))
 }
 
 /// Runs an operation, and shows its progress. Ctrl-C interrupts it.
