@@ -25,5 +25,5 @@ runs:
     - uses: actions/cache@v4
       with:
         path: ${{ env.CCACHE_DIR }}
-        key: ccache-${{ github.job }}-${{ hashFiles('Cargo.lock', 'scripts/cc', 'scripts/cxx') }}
+        key: ccache-${{ github.job }}-${{ hashFiles('Cargo.lock', 'scripts/cxx') }}
         restore-keys: ccache-${{ github.job }}-
