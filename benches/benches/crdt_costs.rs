@@ -1,4 +1,5 @@
-//! Measures the cost of CRDTs by their size: `cargo bench --bench crdt_costs`.
+//! Measures the cost of CRDTs by their size:
+//! `cargo bench -p quorate-benches --bench crdt_costs`.
 //!
 //! A node reads a whole value, changes it and writes it whole, but sends only the change to the
 //! other replicas. The times are those of this crate and `quorate-causal`, without disk and

@@ -1,6 +1,6 @@
 //! Counts the messages and syncs of a node in clusters of three sizes. Then measures how long
 //! ninety nodes take to connect to each other, to add ten more, and to converge:
-//! `cargo bench --bench growth`.
+//! `cargo bench -p quorate-benches --bench growth`.
 //!
 //! It runs in virtual time, so the figures are the same on every machine.
 

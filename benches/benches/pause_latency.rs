@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! cargo build --release -p quorate-cli
-//! cargo bench --bench pause_latency -- [SECONDS] [PER_SECOND]
+//! cargo bench -p quorate-benches --bench pause_latency -- [SECONDS] [PER_SECOND]
 //! ```
 //!
 //! Requests are sent over HTTP at a fixed rate, alternately to nodes 1 and 3. Half of them are puts

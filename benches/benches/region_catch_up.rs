@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! cargo build --release -p quorate-cli
-//! cargo bench --bench region_catch_up -- cut 60
-//! cargo bench --bench region_catch_up -- join 100
+//! cargo bench -p quorate-benches --bench region_catch_up -- cut 60
+//! cargo bench -p quorate-benches --bench region_catch_up -- join 100
 //! ```
 //!
 //! There are three regions with three processes each. The links between them have the latency

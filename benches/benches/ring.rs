@@ -1,4 +1,5 @@
-//! Measures the time to compute layouts and preference lists: `cargo bench --bench ring`.
+//! Measures the time to compute layouts and preference lists:
+//! `cargo bench -p quorate-benches --bench ring`.
 
 #![allow(missing_docs, reason = "criterion's macros define public functions")]
 

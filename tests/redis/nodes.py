@@ -1,30 +1,49 @@
 """A cluster of three real processes with ports for Redis clients. It needs no packages."""
 
-import itertools
 import os
 import socket
 import subprocess
 import tempfile
 import time
 import urllib.request
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 # Nodes and commands read variables with this prefix as settings.
 ENVIRONMENT = {name: text for name, text in os.environ.items() if not name.startswith("QUORATE_")}
 NO_PROXY = urllib.request.ProxyHandler({})
+# See tests/src/ports.rs for how tests reserve ports.
+PORT_BLOCKS = range(10_000, 16_000, 30)
+FIRST_LOCK_PORT = 9_800
+
+
+def reserve_ports():
+    """Yields free ports, which stay reserved until this process exits."""
+    with ExitStack() as locks:
+        for lock_port, first in enumerate(PORT_BLOCKS, FIRST_LOCK_PORT):
+            with suppress(OSError):
+                lock = locks.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+                lock.bind(("127.0.0.1", lock_port))
+                yield from filter(is_free, range(first, first + PORT_BLOCKS.step))
+
+
+def is_free(port):
+    with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        with socket.socket(type=socket.SOCK_DGRAM) as udp:
+            udp.bind(("127.0.0.1", port))
+            return True
+    return False
+
+
+UNUSED_PORTS = reserve_ports()
 
 
 def free_ports(count):
-    """The first of so many neighbouring ports. The system assigns none of this range by itself."""
-    for first in itertools.count(16_000 + os.getpid() * 89 % 15_000, count):
-        try:
-            for port in range(first, first + count):
-                for kind in [socket.SOCK_STREAM, socket.SOCK_DGRAM]:
-                    with socket.socket(type=kind) as probe:
-                        probe.bind(("127.0.0.1", port))
-            return first
-        except OSError:
-            pass
+    """Reserves consecutive ports, and returns the first."""
+    while True:
+        ports = [next(UNUSED_PORTS) for _ in range(count)]
+        if ports[-1] - ports[0] == count - 1:
+            return ports[0]
 
 
 class Nodes:

@@ -6,15 +6,13 @@ use std::sync::OnceLock;
 
 /// Returns the path of the `quorate` binary, which lies beside the tests.
 ///
-/// Plain `cargo test` and `cargo test -p quorate-cli -p quorate-tests` build the binary and
-/// the tests from the same sources. This function builds the binary only if it is missing. So
-/// `cargo test -p quorate-tests` alone tests the binary of an earlier build.
+/// Cargo builds it before the process tests. Benchmarks need `cargo build --release` first.
 ///
 /// The environment variable `BENCH_BINARY` names another binary, so that a benchmark can compare
 /// two versions.
 ///
 /// # Panics
-/// If the binary does not build.
+/// If the binary does not exist.
 pub fn quorate() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
@@ -30,21 +28,23 @@ pub fn quorate() -> &'static Path {
             dir
         };
         let binary = profile.join("quorate");
-        if !binary.exists() {
-            let mut build = Command::new(env!("CARGO"));
-            build.args(["build", "--locked", "-p", "quorate-cli", "--target-dir"]);
-            build.arg(profile.parent().expect("the target directory"));
-            if profile.ends_with("release") {
-                build.arg("--release");
-            }
-            build.current_dir(env!("CARGO_MANIFEST_DIR"));
-            assert!(
-                build.status().expect("cargo runs").success(),
-                "the binary does not build"
-            );
-        }
+        assert!(
+            binary.exists(),
+            "{binary:?} not found; build it with `cargo build` in this profile"
+        );
         binary
     })
+}
+
+/// Returns a command for the binary under test. It ignores the caller's environment variables that
+/// select a cluster, so that a test never writes to a developer's own cluster.
+#[must_use]
+pub fn quorate_command() -> Command {
+    let mut command = Command::new(quorate());
+    for name in ["CONFIG", "ENDPOINT", "LOG", "REGION"] {
+        command.env_remove(format!("QUORATE_{name}"));
+    }
+    command
 }
 
 /// The result of a command.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::binary::{Done, quorate, run};
+use crate::binary::{Done, quorate_command, run};
 use crate::http;
 use crate::ports::{free_address, free_base_port};
 use crate::process::Process;
@@ -84,7 +84,7 @@ impl Cluster {
     /// If `quorate init` fails.
     #[must_use]
     pub fn init_as(nodes: u16, room: u16, more: &[&str]) -> Cluster {
-        Cluster::init_by(Command::new(quorate()), nodes, room, more)
+        Cluster::init_by(quorate_command(), nodes, room, more)
     }
 
     /// Like [`Cluster::init_as`], with another binary, for example that of an earlier version.
@@ -173,7 +173,7 @@ impl Cluster {
     pub fn admit_as(&self, number: u16, more: &[&str]) -> PathBuf {
         let dir = self.path("cluster");
         let name = format!("node-{number}");
-        let mut admit = Command::new(quorate());
+        let mut admit = quorate_command();
         admit.arg("admit").arg(&dir).args(["--name", &name]);
         let _ = run(admit.args(more)).expect(0);
         dir.join(name).join("node.json")
@@ -203,7 +203,7 @@ impl Cluster {
     /// The command that starts a node.
     #[must_use]
     pub fn server(&self, number: u16) -> Command {
-        let mut server = Command::new(quorate());
+        let mut server = quorate_command();
         server
             .arg("server")
             .arg("--config")
@@ -354,7 +354,7 @@ impl Cluster {
     /// A CLI command for this cluster.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(quorate());
+        let mut command = quorate_command();
         command
             .args(arguments)
             .env("QUORATE_CONFIG", self.client_config());

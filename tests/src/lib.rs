@@ -1,7 +1,7 @@
 //! Tests that start real processes. Each node has its own ports. The tests kill and stop nodes, and
 //! send requests as a user would.
 //!
-//! This library starts and ends the processes; the tests are under `tests/`. All processes of a
+//! This library starts and ends the processes; the tests are in `processes/`. All processes of a
 //! test end with the test: when a [`Process`] is dropped, it kills its process by id, also if the
 //! test panics. Every wait has a bound.
 
@@ -20,7 +20,7 @@ mod process;
 mod redis;
 pub mod release;
 
-pub use binary::{Done, quorate, run};
+pub use binary::{Done, quorate, quorate_command, run};
 pub use cluster::Cluster;
 pub use ports::{free_address, free_base_port};
 pub use process::{Process, wait_until};

@@ -14,7 +14,7 @@ pub struct ObjectStorage {
 }
 
 impl ObjectStorage {
-    /// Starts the server that `scripts/test` has installed in the directory `tools`.
+    /// Starts the server that `scripts/test --long` has installed in the directory `tools`.
     ///
     /// # Panics
     /// If it is not installed or does not start.

@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 use ureq::Body;
 use ureq::http::Response;
 
-use crate::binary::{quorate, run};
+use crate::binary::{quorate_command, run};
 use crate::cluster::Cluster;
 use crate::{START_MAX, http};
 
@@ -71,7 +71,7 @@ fn lines() -> String {
 pub fn record(samples: &Path) {
     fs::create_dir_all(samples).expect("a writable folder");
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut init = Command::new(quorate());
+    let mut init = quorate_command();
     init.arg("init").arg(dir.path().join("cluster"));
     init.args(["--nodes", &NODES.to_string(), "--host", HOST]);
     let _ = run(init.args(["--base-port", &BASE_PORT.to_string()])).expect(0);

@@ -358,6 +358,7 @@ impl Model {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn random_backups_follow_simple_rules() {
     for seed in 0..60 {
         println!("seed {seed}");
@@ -387,6 +388,7 @@ async fn random_backups_follow_simple_rules() {
 const LATE_MS: u64 = 20 * 60_000;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_schedule_makes_a_backup_whenever_one_is_due() {
     for seed in 0..20 {
         println!("seed {seed}");

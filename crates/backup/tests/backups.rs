@@ -163,6 +163,7 @@ async fn fill(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_backup_is_restored_into_a_cluster_of_another_size() {
     let (old, new) = (Cluster::start(3), Cluster::start(5));
     let (old, new) = (old.client(), new.client());
@@ -397,6 +398,7 @@ async fn an_import_of_a_set_also_sets_its_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn later_backups_upload_only_changes_and_can_be_restored_too() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
@@ -453,6 +455,7 @@ async fn later_backups_upload_only_changes_and_can_be_restored_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_interrupted_backup_is_continued_while_nodes_fail() {
     let cluster = Cluster::start(3);
     let client = cluster.client();

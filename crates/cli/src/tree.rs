@@ -226,6 +226,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     fn a_walk_is_in_order_and_skips_what_cannot_be_a_value() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
@@ -273,6 +274,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     fn too_long_keys_are_skipped_and_missing_roots_are_reported() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join(vec!["n".repeat(200); 5].join("/"));

@@ -1,5 +1,4 @@
-//! Tests of the binary that need no cluster. The tests that start processes are in the package
-//! quorate-tests. They use the binary that cargo builds for this package.
+//! Tests of the binary that need no cluster. The others are in `tests/processes`.
 
 use std::process::Command;
 
@@ -37,6 +36,7 @@ fn the_binary_prints_its_version_and_its_commands() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulator_runs_some_seeds() {
     let mut sim = Command::new(env!("CARGO_BIN_EXE_quorate"));
     let output = sim

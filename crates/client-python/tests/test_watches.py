@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import queue
-import random
 import re
 import signal
 import socket
@@ -145,9 +144,7 @@ class Cluster:
         self._binary, self._folder = binary, folder
         # A server reads variables whose names begin with QUORATE_ as settings.
         self._env = {name: text for name, text in os.environ.items() if "QUORATE_" not in name}
-        # The system does not assign ports from this range to other sockets.
-        bases = random.sample(range(10_000, 16_000), 100)
-        base = next(base for base in bases if all(is_free(base + at) for at in (1, 2, 3)))
+        self.port_lock, base = reserve_ports()
         init = [binary, "init", str(folder), "--nodes", "3", "--base-port", str(base)]
         subprocess.run(init, env=self._env, check=True, capture_output=True)
         self.urls = [f"http://127.0.0.1:{base + at}" for at in (1, 2, 3)]
@@ -161,6 +158,21 @@ class Cluster:
         with suppress(httpx.TransportError), httpx.Client(trust_env=False) as http:
             return all(http.get(f"{url}/readyz").is_success for url in self.urls)
         return False
+
+
+FIRST_LOCK_PORT = 9_800
+
+
+def reserve_ports() -> tuple[socket.socket, int]:
+    """Reserves a block of ports until the socket is closed: see tests/src/ports.rs."""
+    for lock_port, base in enumerate(range(10_000, 16_000, 30), FIRST_LOCK_PORT):
+        lock = socket.socket(type=socket.SOCK_DGRAM)
+        with suppress(OSError):
+            lock.bind(("127.0.0.1", lock_port))
+            if all(is_free(base + at) for at in (1, 2, 3)):
+                return lock, base
+        lock.close()
+    raise RuntimeError("no free block of ports")
 
 
 def is_free(port: int) -> bool:
@@ -184,6 +196,7 @@ def cluster(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[Cluster]:
         for node in cluster.nodes:
             node.kill()
             node.wait()
+        cluster.port_lock.close()
 
 
 def test_a_watch_reports_what_changed_while_its_node_was_killed(

@@ -58,6 +58,7 @@ impl InProcess for Only {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_request_is_retried_through_the_node_that_a_refresh_finds() {
     // For most keys, node 30 is no candidate of a new client.
     for key in 0..8 {

@@ -43,12 +43,19 @@ async function isFree(port) {
   }
 }
 
+const FIRST_LOCK_PORT = 9_800;
+
+/** Reserves a block of 30 ports until this process exits: see tests/src/ports.rs. */
 async function freePorts(count) {
-  // The system does not assign ports from this range to other sockets.
-  for (let first = 16_000 + ((process.pid * 89) % 15_000); ; first += count) {
-    const ports = Array.from({ length: count }, (_, at) => first + at);
-    if ((await Promise.all(ports.map(isFree))).every(Boolean)) return first;
+  for (let block = 0; block < 200; block++) {
+    const lock = createSocket("udp4").unref();
+    const listening = once(lock, "listening").catch(() => false);
+    lock.bind(FIRST_LOCK_PORT + block, "127.0.0.1");
+    const ports = Array.from({ length: count }, (_, at) => 10_000 + block * 30 + at);
+    if ((await listening) && (await Promise.all(ports.map(isFree))).every(Boolean)) return ports[0];
+    lock.close();
   }
+  throw new Error("no free block of ports");
 }
 
 export async function isReady(url) {

@@ -23,6 +23,7 @@ fn all_members_find_each_other_through_one_seed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_a_dead_member_is_declared_down() {
     for count in [2, 3, 5, 50] {
         for seed in 0..3 {
@@ -85,6 +86,7 @@ fn a_member_with_a_new_address_is_found() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn separated_halves_find_each_other_again() {
     for (count, seed) in [(2, 0), (5, 0), (5, 1), (50, 0), (50, 1), (50, 2)] {
         let mut network = Network::new(count, seed);
@@ -134,6 +136,7 @@ fn a_paused_member_suspects_no_other_and_rejoins() {
 
 /// Runs twenty minutes with a member that is paused again and again.
 #[test]
+#[ignore = "slow"]
 fn a_slow_member_does_not_get_others_declared_down() {
     for seed in 0..3 {
         let mut network = Network::new(5, seed);

@@ -120,6 +120,7 @@ proptest! {
     /// The tree depends only on the keys that are left, and not on the order in which keys were
     /// added, replaced and removed.
     #[test]
+    #[ignore = "slow"]
     fn an_updated_tree_equals_a_rebuilt_one(
         edits in prop::collection::vec((any::<u8>(), prop::option::of(any::<u8>())), 0..200)
     ) {
@@ -139,6 +140,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_descent_finds_exactly_the_different_keys(
         (mine, theirs) in pairs(),
         other in models(),
@@ -157,6 +159,7 @@ proptest! {
 
     /// One pass in order gives the correct sums of the parts, at any depth.
     #[test]
+    #[ignore = "slow"]
     fn parts_are_summed_in_one_pass(model in models(), depth in 0..8u8, key in any::<u8>()) {
         let mut range = Range::ALL;
         for _ in 0..depth {

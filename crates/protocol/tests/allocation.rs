@@ -22,6 +22,7 @@ fn peak_bytes() -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn announced_lengths_are_not_allocated() {
     // The false lengths of a string, bytes, an array, a map and an extension, each of 4 GiB.
     let huge = [0xdb, 0xc6, 0xdd, 0xdf, 0xc9].map(|marker| [marker, 0xff, 0xff, 0xff, 0xff]);

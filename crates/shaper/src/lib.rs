@@ -478,6 +478,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "asserts latency"]
     fn each_direction_is_a_separate_link() {
         let [one, two, client] = [(); 3].map(|()| socket(ANY_PORT).unwrap());
         let nodes = [node("eu", &one), node("us", &two)];

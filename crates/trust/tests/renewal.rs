@@ -247,6 +247,7 @@ fn replaced_files_are_used_if_they_are_valid() {
 }
 
 #[test]
+#[ignore = "asserts latency"]
 fn a_node_with_the_ca_key_renews_certificates_when_they_are_due() {
     run(async {
         let cluster = Cluster::new();

@@ -2,7 +2,7 @@
 //! is one:
 //!
 //! ```text
-//! cargo run -p quorate-model --example explore -- writes=2 puts=1 \
+//! cargo run --profile checked -p quorate-model --example explore -- writes=2 puts=1 \
 //!     faults=rollback,replacement at-most=2 contexts=any \
 //!     interleaved=exchanges,rounds without=WritesPassRecovery seconds=60 threads=2
 //! ```

@@ -1,8 +1,8 @@
 //! Checks the rules of linearizable buckets. They hold in every order of steps within small bounds,
 //! and each defect breaks them.
 //!
-//! Each test prints its numbers of states and its traces: `cargo test -p quorate-model --test
-//! consensus -- --include-ignored --nocapture`.
+//! Each test prints its numbers of states and its traces:
+//! `cargo test --profile checked -p quorate-model --test consensus -- --ignored --nocapture`.
 
 use std::time::Instant;
 
@@ -100,7 +100,7 @@ fn dead_owner(budget: Budget, script: &[&[Step]]) -> Bounds {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn takeovers_are_linearizable() {
     let defects = [
         Defect::IgnoresAccepted,
@@ -116,7 +116,7 @@ fn takeovers_are_linearizable() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn duels_are_linearizable() {
     assert_needs("duels", &Bounds::new(3, budget([2, 2], 2, 0)), &[]);
     assert_needs("three writes", &Bounds::new(3, budget([1, 1], 3, 1)), &[]);
@@ -124,6 +124,7 @@ fn duels_are_linearizable() {
 
 /// Each proposer has an entry that only its own acceptor has accepted. Node 0 then restarts.
 #[test]
+#[ignore = "exhaustive"]
 fn an_adopted_entry_is_not_chosen_yet() {
     let budget = Budget {
         crashes: 1,
@@ -139,7 +140,7 @@ fn an_adopted_entry_is_not_chosen_yet() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn a_late_request_changes_no_answer() {
     let budget = Budget {
         late_requests: 1,
@@ -150,7 +151,7 @@ fn a_late_request_changes_no_answer() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn anti_entropy_changes_no_answer() {
     let budget = Budget {
         exchanges: 1,
@@ -160,7 +161,7 @@ fn anti_entropy_changes_no_answer() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn a_crash_loses_no_vote() {
     let budget = Budget {
         crashes: 1,
@@ -174,7 +175,7 @@ fn a_crash_loses_no_vote() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn a_lost_disk_loses_no_vote() {
     let budget = Budget {
         losses: 1,
@@ -189,7 +190,7 @@ fn a_lost_disk_loses_no_vote() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn one_of_five_replicas_recovers_from_all_others() {
     let budget = Budget {
         losses: 1,
@@ -204,7 +205,7 @@ fn one_of_five_replicas_recovers_from_all_others() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn a_replica_is_replaced() {
     let bounds = Bounds {
         proposers: [0, 3],
@@ -214,12 +215,13 @@ fn a_replica_is_replaced() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn an_owner_is_declared_dead() {
     assert_needs("dead owner", &dead_owner(budget([1, 1], 2, 0), &[]), &[]);
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn a_round_needs_a_majority_in_both_layouts() {
     let copies = [Exchange(1, 0), Exchange(2, 0), Exchange(3, 0)];
     let script = [&LEARNING[..], &FIRST_TERM, &COPIES, &copies];
@@ -231,6 +233,7 @@ fn a_round_needs_a_majority_in_both_layouts() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn the_new_layout_keeps_a_chosen_entry() {
     let script = [&FIRST_TERM[..], &[Propose(0, Write), Vote(1, 0)], &LEARNING];
     let bounds = dead_owner(budget([1, 1], 2, 0), &script);
@@ -239,6 +242,7 @@ fn the_new_layout_keeps_a_chosen_entry() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn the_old_layout_chooses_nothing_after_the_copies() {
     let script = [&FIRST_TERM[..], &LEARNING[1..], &COPIES];
     let bounds = dead_owner(budget([1, 1], 2, 0), &script);
@@ -261,7 +265,7 @@ fn bootstrap() -> Vec<Step> {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn one_replica_becomes_three_and_three_become_one() {
     let budget = budget([1, 1], 1, 1);
     let (more, fewer) = (
@@ -274,7 +278,7 @@ fn one_replica_becomes_three_and_three_become_one() {
 
 /// The change is complete, and the owner has then proposed a write.
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn three_replicas_become_five() {
     let term = [Prepare(0), Vote(1, 0), Vote(2, 0), Read(0, 1), Read(0, 2)];
     let (complete, write) = ([Learn(0), Learn(4)], [Propose(0, Write)]);
@@ -287,7 +291,7 @@ fn three_replicas_become_five() {
 
 /// The owner has chosen an entry with the votes of the two replicas that leave.
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn five_replicas_become_three() {
     let term = [Prepare(0), Vote(3, 0), Vote(4, 0), Read(0, 3), Read(0, 4)];
     let write = [Propose(0, Write), Vote(3, 0), Vote(4, 0)];
@@ -300,6 +304,7 @@ fn five_replicas_become_three() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn all_replicas_move_to_another_region() {
     let bounds = alteration(0b11, 0b1100, budget([1, 1], 1, 1));
     assert_needs("other region", &bounds, &[Defect::NoJointQuorum]);
@@ -307,7 +312,7 @@ fn all_replicas_move_to_another_region() {
 
 /// The owner leaves the layout while a new replica recovers, whose vote it has counted.
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn a_recovery_begins_again_when_a_layout_retires() {
     let budget = Budget {
         losses: 1,
@@ -326,6 +331,7 @@ fn a_recovery_begins_again_when_a_layout_retires() {
 
 /// A recovery skips a node that is declared dead. So that node must not collect votes.
 #[test]
+#[ignore = "exhaustive"]
 fn a_dead_node_does_not_propose() {
     let budget = Budget {
         losses: 1,
@@ -339,7 +345,7 @@ fn a_dead_node_does_not_propose() {
 /// A dead node that has not heard of the new layout still collects votes. So a recovery that skips
 /// it must fence the other voters.
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn a_recovery_fences_its_sources() {
     let budget = Budget {
         losses: 1,

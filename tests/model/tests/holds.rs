@@ -1,8 +1,8 @@
 //! Checks that the protocol satisfies its invariants within these bounds, in every order of steps.
 //!
 //! All tests together take about a minute of CPU time. Use `examples/explore.rs` for larger bounds.
-//! Each test prints the number of its states: `cargo test -p quorate-model --test holds --
-//! --nocapture`.
+//! Each test prints the number of its states:
+//! `cargo test --profile checked -p quorate-model --test holds -- --ignored --nocapture`.
 
 use std::time::Duration;
 
@@ -49,6 +49,7 @@ const AT_ONCE: Interleaved = Interleaved {
 };
 
 #[test]
+#[ignore = "exhaustive"]
 fn writes_alone() {
     holds("four writes, one a put", bounds(4, 1, &[]), 25_970);
     let any = Bounds {
@@ -59,6 +60,7 @@ fn writes_alone() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn any_one_fault() {
     let any = Bounds {
         contexts: Contexts::Any,
@@ -68,6 +70,7 @@ fn any_one_fault() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn more_writes_and_one_fault() {
     holds(
         "a hint, three writes",
@@ -88,6 +91,7 @@ fn more_writes_and_one_fault() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn interleaved_operations() {
     let interleaved = |interleaved, faults: &[Fault]| Bounds {
         interleaved,
@@ -134,6 +138,7 @@ fn interleaved_operations() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_faults() {
     let pair = |faults: &[Fault]| Bounds {
         faults_max: 2,
@@ -146,6 +151,7 @@ fn two_faults() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn replicas_that_move() {
     let moving = |moves, bounds| Bounds { moves, ..bounds };
     let rollback = bounds(2, 1, &[Fault::Rollback]);
@@ -164,6 +170,7 @@ fn replicas_that_move() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn self_contained_records() {
     holds("three puts", bounds(3, 3, &[]), 248_050);
     let faults = [Fault::LateHint, Fault::RecordLoss, Fault::Replacement];

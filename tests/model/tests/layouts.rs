@@ -1,8 +1,8 @@
 //! Checks that the rules of layout changes hold in every order of steps, and that the checker finds
 //! a counter-example if one of them is left out.
 //!
-//! Each test prints the number of its states: `cargo test -p quorate-model --test layouts --
-//! --nocapture`.
+//! Each test prints the number of its states:
+//! `cargo test --profile checked -p quorate-model --test layouts -- --ignored --nocapture`.
 
 use quorate_model::layouts::transition::{Bounds, Defect};
 use quorate_model::layouts::{Explored, agreement, explore, home};
@@ -44,6 +44,7 @@ fn change(layouts: [u8; 2], dead: u8, writes: usize) -> Bounds {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn no_strict_read_misses_an_acknowledged_write() {
     for (name, layouts) in CHANGES {
         for (whom, dead) in [("nobody dead", 0), ("one declared dead", 0b00100)] {
@@ -61,6 +62,7 @@ fn no_strict_read_misses_an_acknowledged_write() {
 /// complete, even if that layout declares nodes dead. Leaving out a rule for this case breaks the
 /// invariant.
 #[test]
+#[ignore = "exhaustive"]
 fn strict_reads_hold_if_another_change_starts_early() {
     let dead = |dead: u8| vec![0, 0, dead];
     for (name, layouts, dead, without) in [
@@ -110,6 +112,7 @@ fn strict_reads_hold_if_another_change_starts_early() {
 /// not. Of an even number of nodes, half may be declared dead. Then all the others together replace
 /// the majority, and the dead nodes do not count.
 #[test]
+#[ignore = "exhaustive"]
 fn every_majority_needs_a_node_that_was_not_declared_dead() {
     for (name, layouts, dead, without) in [
         ("one of two", [0b0011, 0b0110], 0b0001, None),
@@ -139,6 +142,7 @@ fn every_majority_needs_a_node_that_was_not_declared_dead() {
 /// All nodes that were to take over the data fail during the change, and the previous nodes take it
 /// back.
 #[test]
+#[ignore = "exhaustive"]
 fn strict_reads_hold_if_all_joining_nodes_are_lost() {
     let explored = explore(Bounds {
         layouts: vec![0b0011, 0b1100, 0b0011],
@@ -154,6 +158,7 @@ fn strict_reads_hold_if_all_joining_nodes_are_lost() {
 /// A change is forced because no majority is left. It must not lose data that the remaining nodes
 /// hold, nor any later write.
 #[test]
+#[ignore = "exhaustive"]
 fn a_forced_change_loses_only_the_data_of_lost_nodes() {
     let cases = [
         ("two of three are gone", [0b00111, 0b11001], 0b00110, None),
@@ -184,6 +189,7 @@ fn a_forced_change_loses_only_the_data_of_lost_nodes() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_rule_of_a_layout_change_is_needed() {
     let two_move = CHANGES[0].1;
     for (defect, layouts, dead) in [
@@ -226,6 +232,7 @@ fn assert_needs(name: &str, layouts: [u8; 2], defect: Defect) {
 
 /// A replica set gets another `n`, or other regions.
 #[test]
+#[ignore = "exhaustive"]
 fn strict_reads_hold_while_a_replica_set_is_altered() {
     assert_needs("one becomes three", [0b001, 0b111], Defect::OldQuorumSize);
     assert_needs("three become one", [0b111, 0b001], Defect::NewQuorumSize);
@@ -235,13 +242,14 @@ fn strict_reads_hold_while_a_replica_set_is_altered() {
 }
 
 #[test]
-#[ignore = "takes seconds"]
+#[ignore = "exhaustive"]
 fn three_replicas_become_five() {
     assert_needs("3 to 5", [0b00111, 0b11111], Defect::OldQuorumSize);
 }
 
 /// The next layout restores the previous `n`, at any time during the first change.
 #[test]
+#[ignore = "exhaustive"]
 fn strict_reads_hold_if_an_alteration_is_reverted() {
     for layouts in [[0b001, 0b111, 0b001], [0b111, 0b001, 0b111]] {
         let explored = explore(Bounds {
@@ -257,6 +265,7 @@ fn strict_reads_hold_if_an_alteration_is_reverted() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn no_owner_misses_a_write_while_the_home_region_moves() {
     use home::Region::{Eu, Us};
     let changes: [[&[home::Region]; 2]; 5] = [
@@ -275,6 +284,7 @@ fn no_owner_misses_a_write_while_the_home_region_moves() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_rule_of_a_home_move_is_needed() {
     use home::Region::{Eu, Us};
     for defect in [
@@ -298,6 +308,7 @@ fn each_rule_of_a_home_move_is_needed() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn one_layout_is_chosen_and_each_rule_of_the_choice_is_needed() {
     let rounds = vec![0, 1, 0];
     let bounds = agreement::Bounds {
@@ -335,6 +346,7 @@ fn one_layout_is_chosen_and_each_rule_of_the_choice_is_needed() {
 /// Half of the nodes fail, and one operator forces a layout. If a majority had chosen a layout
 /// before, at least one remaining node knows it, unless all nodes of that majority have failed.
 #[test]
+#[ignore = "exhaustive"]
 fn a_forced_layout_is_the_one_that_was_chosen() {
     let bounds = agreement::Bounds {
         nodes: 4,

@@ -2,8 +2,9 @@
 //! within the bounds given here, after the given number of steps. Four rules back each other up in
 //! pairs, so a violation needs both rules of a pair to be left out.
 //!
-//! Each test prints the number of states visited: `cargo test -p quorate-model --test mutants --
-//! --nocapture`. `docs/decisions/0011-model-of-deletes.md` describes the counter-examples, and
+//! Each test prints the number of states visited:
+//! `cargo test --profile checked -p quorate-model --test mutants -- --ignored --nocapture`.
+//! `docs/decisions/0011-model-of-deletes.md` describes the counter-examples, and
 //! `examples/explore.rs` prints them step by step.
 
 use std::time::Duration;
@@ -156,6 +157,7 @@ fn is_caught(within: &Within, defects: &[Defect], breach: Breach, steps: usize) 
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_rule_is_needed() {
     for defect in Defect::ALL {
         if let Some((within, breach, steps)) = missed(defect) {
@@ -171,6 +173,7 @@ fn each_rule_is_needed() {
 /// it may confirm while it has lost state. Such a confirmation does no harm unless it comes from
 /// the collector, whose tombstones are lost.
 #[test]
+#[ignore = "exhaustive"]
 fn a_collector_that_lost_state_needs_one_of_two_rules() {
     let within = Within(2, 1, &[RecordLoss, Replacement], ROUNDS, 0);
     let both = [Defect::RoundOutlivesCollector, Defect::RecoveringConfirms];
@@ -183,6 +186,7 @@ fn a_collector_that_lost_state_needs_one_of_two_rules() {
 /// A replica loses its disk after it has confirmed a removal. While it recovers, the old put may
 /// arrive and be accepted.
 #[test]
+#[ignore = "exhaustive"]
 fn a_confirmation_that_was_lost_needs_one_of_two_rules() {
     let within = Within(2, 1, &[Replacement], EXCHANGES_AND_ROUNDS, 0);
     let both = [Defect::ConfirmationOutlivesLoss, Defect::WritesPassRecovery];

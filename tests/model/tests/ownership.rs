@@ -1,8 +1,8 @@
 //! Checks the rule of write ownership (R19) in every order of steps. One replica owns while the
 //! assumptions hold, each exception allows two owners, and each part of the algorithm is needed.
 //!
-//! Each test prints its numbers of states and its traces: `cargo test -p quorate-model --test
-//! ownership -- --nocapture`.
+//! Each test prints its numbers of states and its traces:
+//! `cargo test --profile checked -p quorate-model --test ownership -- --ignored --nocapture`.
 
 use quorate_model::layouts::explore;
 use quorate_model::ownership::{Bounds, Claim, Defect, Exception};
@@ -136,12 +136,14 @@ fn assert_two_own(bounds: Bounds, exception: Exception, step: &str) {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn one_replica_owns_without_exceptions() {
     healthy(Claim::OneOwner).iter().for_each(assert_holds);
     assert_holds(&one_hangs(Claim::OneOwner));
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn no_replica_deadlocks_or_keeps_the_ownership_from_another() {
     healthy(Claim::Progress).iter().for_each(assert_holds);
     assert_holds(&Bounds {
@@ -151,6 +153,7 @@ fn no_replica_deadlocks_or_keeps_the_ownership_from_another() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_after_a_timeout_of_the_permission() {
     let bounds = Bounds::new(Claim::OneOwner, 2);
     assert_two_own(bounds, Exception::PermissionTimeout, "TimeOutPermission");
@@ -158,12 +161,14 @@ fn two_own_after_a_timeout_of_the_permission() {
 
 /// One lost connection is enough. The connection in the other direction still works.
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_after_a_wrong_suspicion() {
     let bounds = Bounds::new(Claim::OneOwner, 2);
     assert_two_own(bounds, Exception::LostConnection, "Disconnect");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_if_a_restarted_node_connects_slowly() {
     assert_two_own(pair(Claim::OneOwner), Exception::SlowConnection, "TimeOut");
 }
@@ -171,40 +176,47 @@ fn two_own_if_a_restarted_node_connects_slowly() {
 /// The restarted node gets the permission of its peer. Then the peer notices the end of the old
 /// connection, and takes the node for down.
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_if_a_restart_is_noticed_late() {
     assert_two_own(pair(Claim::OneOwner), Exception::UnnoticedRestart, "Start");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_while_the_write_of_a_crashed_node_is_in_flight() {
     assert_two_own(Bounds::new(Claim::OneOwner, 2), Exception::Crash, "Crash");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_after_an_unknown_outcome() {
     let bounds = Bounds::new(Claim::OneOwner, 2);
     assert_two_own(bounds, Exception::UnknownOutcome, "AbandonWrites");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_if_a_replica_that_was_declared_dead_still_runs() {
     let bounds = change(Claim::OneOwner, &REPLACEMENT);
     assert_two_own(bounds, Exception::DeclaredDead, "LearnLayouts");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_if_a_write_outlasts_its_layout() {
     let bounds = change(Claim::OneOwner, &REPLACEMENT);
     assert_two_own(bounds, Exception::WriteOutlastsLayout, "LearnLayouts");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn two_own_if_quorums_do_not_overlap() {
     let bounds = Bounds::new(Claim::OneOwner, 2);
     assert_two_own(bounds, Exception::WeakQuorum, "EndWrites");
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_region_has_an_owner_with_local_conditions() {
     let bounds = Bounds::new(Claim::OneOwner, 2);
     assert_two_own(bounds, Exception::LocalConditions, "Write");
@@ -213,6 +225,7 @@ fn each_region_has_an_owner_with_local_conditions() {
 /// A node ignores the disconnects that a monitored peer reports. So an owner does not learn that
 /// the peer has gone on without it, and keeps deciding from its own copy.
 #[test]
+#[ignore = "exhaustive"]
 fn an_owner_misses_that_a_monitored_peer_has_lost_its_connection() {
     let idle = recovering_pair(&[Exception::LostConnection]);
     assert_holds(&idle);
@@ -226,6 +239,7 @@ fn an_owner_misses_that_a_monitored_peer_has_lost_its_connection() {
 /// The peer has gone on after a timeout, and its request was lost. It gives up the request before
 /// it repeats it.
 #[test]
+#[ignore = "exhaustive"]
 fn an_owner_misses_a_timeout_if_the_request_is_lost() {
     let bounds = recovering_pair(&[Exception::PermissionTimeout]);
     assert_holds(&bounds);
@@ -237,6 +251,7 @@ fn an_owner_misses_a_timeout_if_the_request_is_lost() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_rule_of_the_exclusion_is_needed() {
     let claim = Claim::OneOwner;
     let defects = [
@@ -259,6 +274,7 @@ fn each_rule_of_the_exclusion_is_needed() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn the_exclusion_resumes_after_failures_and_each_rule_for_this_is_needed() {
     let failing = Bounds {
         stops: 0,
@@ -278,6 +294,7 @@ fn the_exclusion_resumes_after_failures_and_each_rule_for_this_is_needed() {
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_rule_for_progress_is_needed() {
     let defects = [
         Defect::NoTieBreak,
@@ -291,7 +308,7 @@ fn each_rule_for_progress_is_needed() {
 }
 
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "exhaustive"]
 fn the_claims_hold_within_larger_bounds() {
     for claim in [Claim::OneOwner, Claim::Progress] {
         assert_holds(&Bounds {

@@ -16,6 +16,7 @@ fn check(machines: usize, returns: bool, defect: Option<Defect>) -> Vec<&'static
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn a_rollback_is_detected_while_another_machine_is_down() {
     for (machines, returns) in [(2, false), (3, true), (4, true)] {
         assert_eq!(check(machines, returns, None), [""; 0]);
@@ -24,11 +25,13 @@ fn a_rollback_is_detected_while_another_machine_is_down() {
 
 /// Decision 17 describes this limit.
 #[test]
+#[ignore = "exhaustive"]
 fn one_of_two_witnesses_can_have_missed_the_lost_commits() {
     assert_eq!(check(2, true, None), [DETECTED]);
 }
 
 #[test]
+#[ignore = "exhaustive"]
 fn each_rule_about_witnesses_is_needed() {
     for defect in [
         Defect::AnyHalfVerifies,

@@ -463,6 +463,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn corrupt_records_are_harmless(
         record in any_record(),
         corruptions in prop::collection::vec(corruption(), 1..4),

@@ -534,6 +534,7 @@ fn the_flag_is_rejected_without_values_or_without_tombstones() {
 /// Nothing is purged, as when a replica is down. Other keys use the counters in between, and each
 /// restart brings a new actor and an empty dot cache.
 #[test]
+#[ignore = "slow"]
 fn a_million_overwrites_leave_one_tombstone_interval_for_each_restart() {
     let mut record = Record::new();
     for actor in (1..=10).map(Actor) {

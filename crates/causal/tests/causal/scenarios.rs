@@ -491,6 +491,7 @@ fn all_values_of_a_record_can_have_one_expiry() {
 
 /// In quadratic time, each of these steps would take many minutes.
 #[test]
+#[ignore = "slow"]
 fn millions_of_tombstone_intervals_are_merged_and_purged() {
     let every_fourth = |first: u64| {
         let counters = (first..8_000_000).step_by(4);

@@ -131,6 +131,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
+    #[ignore = "slow"]
     fn a_record_answers_like_a_value_in_memory(
         steps in vec(
             (
@@ -172,6 +173,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn pruning_changes_no_value(
         steps in vec(
             (

@@ -345,8 +345,9 @@ fn check_habit_during_an_outage(kind: ValueKind, habit: &Habit) {
 }
 
 macro_rules! laws_hold {
-    ($($name:ident: $kind:expr,)*) => {$(
+    ($($(#[$attribute:meta])* $name:ident: $kind:expr,)*) => {$(
         #[test]
+        $(#[$attribute])*
         fn $name() {
             check_random_histories($kind);
             for habit in habits_of($kind) {
@@ -360,8 +361,12 @@ macro_rules! laws_hold {
 laws_hold! {
     for_registers: ValueKind::Register,
     for_lww_values: ValueKind::Lww,
+    #[ignore = "slow"]
     for_counters: ValueKind::Counter,
+    #[ignore = "slow"]
     for_sets: ValueKind::Set,
+    #[ignore = "slow"]
     for_maps: ValueKind::Map,
+    #[ignore = "slow"]
     for_redis_values: ValueKind::Redis,
 }

@@ -610,16 +610,19 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
+    #[ignore = "slow"]
     fn counters(steps in prop::collection::vec(step(), 1..40)) {
         compare(Kind::Counter, &[&[]], &steps);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn sets(steps in prop::collection::vec(step(), 1..40)) {
         compare(Kind::Set, &[&[]], &steps);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn maps(steps in prop::collection::vec(step(), 1..60)) {
         let places: [&[&str]; 7] = [
             &["hits_counter"],

@@ -38,6 +38,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "slow"]
     fn the_order_of_changes_does_not_matter(
         writes in prop::collection::vec((0..3usize, write(), 0..3usize), 1..20),
         order in prop::collection::vec(any::<prop::sample::Index>(), 60),

@@ -544,6 +544,7 @@ fn of_two_new_types_the_same_one_counts_everywhere() {
 
 /// Two regions take turns on one key. `{now}` stands for the time, and `{old}` for a second before.
 #[test]
+#[ignore = "slow"]
 fn windows_and_queues_do_not_grow_with_age() {
     for (first, habit) in [
         (

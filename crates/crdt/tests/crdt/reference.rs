@@ -53,6 +53,7 @@ proptest! {
     #![proptest_config(cases())]
 
     #[test]
+    #[ignore = "slow"]
     fn sets_behave_like_orswot(steps in steps()) {
         let mut ours = [1, 2, 3].map(Replica::new);
         let mut theirs: [Orswot<&str, usize>; 3] = Default::default();

@@ -404,6 +404,7 @@ async fn a_refused_connection_gets_the_reason() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn idle_connections_of_one_client_leave_places_for_others() {
     let server = Server::with(Limits {
         connections_max: 200,
@@ -439,6 +440,7 @@ async fn endless_headers_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "asserts latency"]
 async fn a_client_that_does_not_finish_its_request_is_disconnected() {
     let server = Server::with(Limits {
         idle_max: Duration::from_millis(100),
@@ -482,6 +484,7 @@ async fn a_client_that_does_not_read_its_answer_is_disconnected() {
 /// A client can hold back single responses of an HTTP/2 connection. The node then has nothing to
 /// write.
 #[tokio::test]
+#[ignore = "asserts latency"]
 async fn an_http2_client_that_holds_back_answers_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();

@@ -354,6 +354,7 @@ fn assert_none(wrong: &[String]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_input_has_an_effect_or_is_refused() {
     let table = Table::new().await;
     let mut ignored = Vec::new();
@@ -390,6 +391,7 @@ async fn a_route_takes_only_the_headers_and_parameters_in_the_document() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn null_and_repeated_inputs_are_refused() {
     let table = Table::new().await;
     let mut taken = Vec::new();
@@ -423,6 +425,7 @@ async fn null_and_repeated_inputs_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn no_input_overrides_another_one() {
     let table = Table::new().await;
     let mut overridden = Vec::new();

@@ -134,6 +134,7 @@ async fn a_listing_with_values_has_what_gets_return() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stream_returns_all_pages() {
     let http = with_keys(2_500).await;
     let before = http.store.calls().len();

@@ -40,6 +40,7 @@ async fn ask(address: SocketAddr, commands: &str) -> String {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn info_has_the_fields_that_tools_read() {
     let stats = Arc::new(RedisStats::default());
     for outcome in Outcome::ALL {

@@ -150,6 +150,7 @@ fn a_full_bucket_table_refuses_writes_to_new_buckets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
     let mut c = Cluster::of(1);
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));

@@ -48,6 +48,7 @@ fn all_of(sets: usize, write: &Request) -> Request {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
     let mut c = large_sets(48);
     // A removal reads its keys from a quorum first, and an addition does not.
@@ -66,6 +67,7 @@ fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
 
 /// Merges can make a set larger than a batch may be.
 #[test]
+#[ignore = "slow"]
 fn a_single_key_is_deleted_whatever_its_size() {
     let mut c = Cluster::of_kind(3, BucketKind::Set);
     fill(&mut c, 0);
@@ -93,6 +95,7 @@ fn page(c: &mut Cluster, prefix: &str, values: bool, after: Option<String>) -> L
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_page_of_large_sets_ends_early() {
     for sets in [6, 12] {
         let mut c = large_sets(sets);
@@ -121,6 +124,7 @@ fn a_page_of_large_sets_ends_early() {
 
 /// The coordinator has to merge the sets, although the client wants only their keys.
 #[test]
+#[ignore = "slow"]
 fn a_page_ends_early_if_replicas_disagree_about_large_sets() {
     let mut c = large_sets(6);
     c.disconnect(2);
@@ -133,6 +137,7 @@ fn a_page_ends_early_if_replicas_disagree_about_large_sets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scan_reads_one_large_set_in_each_slice() {
     let mut c = large_sets(6);
     let one = c.record(0, &key(0)).encode().len() as u64;

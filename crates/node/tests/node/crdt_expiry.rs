@@ -147,6 +147,7 @@ fn a_counter_that_is_always_in_use_expires() {
 
 /// The total of each period expires, but the tombstones of increments never end.
 #[test]
+#[ignore = "slow"]
 fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));

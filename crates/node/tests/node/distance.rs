@@ -4,6 +4,7 @@ use crate::harness::*;
 
 /// Two regions were disconnected, and one of them has written to every partition.
 #[test]
+#[ignore = "slow"]
 fn regions_catch_up_despite_high_latency() {
     let mut d = Distant::new();
     let value = "v".repeat(1_000);

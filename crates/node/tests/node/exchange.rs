@@ -239,6 +239,7 @@ fn a_failed_exchange_does_not_affect_others() {
 
 /// Concurrent exchanges share one limit on the bytes per second, and use it fully.
 #[test]
+#[ignore = "slow"]
 fn all_exchanges_share_one_budget() {
     let limits = Limits {
         anti_entropy_bytes_per_second: 500_000,

@@ -602,6 +602,7 @@ fn a_session_still_sees_a_value_that_it_has_extended() {
 
 /// A node remembers about a thousand keys whose values it may delete. Later scrubs find the others.
 #[test]
+#[ignore = "slow"]
 fn any_number_of_expired_lww_values_is_deleted() {
     let mut c = Cluster::expiring_with(3, BucketKind::Lww, scrubbing(with_gc()));
     let left = |c: &Cluster| c.disks[0].keys(Family::Records).len();

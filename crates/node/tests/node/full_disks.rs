@@ -283,6 +283,7 @@ fn a_repair_names_a_full_replica_that_has_stored_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_recovery_waits_for_a_full_replica_until_it_has_room_or_leaves() {
     let cures: [fn(&mut Cluster); 2] = [|c| fill(c, 2, 1 << 30), |c| change_to(c, 2, &[0, 1, 3])];
     for cure in cures {

@@ -105,6 +105,7 @@ fn cache_misses(c: &Cluster, at: usize) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwrites_rarely_read_the_disk_if_the_data_is_ten_times_the_cache() {
     const KEYS: usize = 1_000;
     let [with, without] = both_limits().map(|limits| {

@@ -91,6 +91,7 @@ fn idle_peers_alone_do_not_verify_a_node() {
 
 /// The node has no data, so only the retirement gets a commit number.
 #[test]
+#[ignore = "slow"]
 fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
     let mut c = Cluster::with_room(NODES - 1, 1, calm());
     let old = c.nodes[0].inspect().commits();

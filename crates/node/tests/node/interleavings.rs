@@ -399,6 +399,7 @@ proptest! {
     #![proptest_config(cases(1_000))]
 
     #[test]
+    #[ignore = "slow"]
     fn every_request_gets_exactly_one_correct_answer(
         steps in prop::collection::vec(step(), 1..150),
         os: bool,
@@ -409,6 +410,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn forged_messages_do_not_break_a_node(
         steps in prop::collection::vec(prop_oneof![8 => step(), 1 => forged()], 1..150),
         os: bool,

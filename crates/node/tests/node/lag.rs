@@ -38,6 +38,7 @@ fn keys(name: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_lag_grows_until_a_disconnected_region_has_caught_up() {
     let mut d = Distant::new();
     let links = (3..6).map(|us| {
@@ -123,6 +124,7 @@ fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<Backlo
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_a_standing_queue_that_does_not_shrink_is_a_saturated_link() {
     let (growing, draining) = (Some(Backlog::Growing), Some(Backlog::Draining));
     // The link acknowledges 1.5 MiB at once, every six seconds.

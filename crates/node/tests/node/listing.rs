@@ -432,6 +432,7 @@ proptest! {
     /// and without duplicates. This holds for every page size and every slice size, even if
     /// replicas lack keys.
     #[test]
+    #[ignore = "slow"]
     fn all_pages_together_are_the_whole_listing(
         bucket in proptest::collection::btree_map("[ab]{1,6}", copies(), 0..120),
         prefix in "[ab]{0,2}",

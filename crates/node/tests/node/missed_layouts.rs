@@ -51,6 +51,7 @@ fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a NodeSet>)
 /// A node loses its vnodes in layout 2 and gets them back in layout 3. It was cut off meanwhile, so
 /// it learns of both at once. Its old data must not count as complete.
 #[test]
+#[ignore = "slow"]
 fn a_vnode_that_left_and_returns_is_incomplete() {
     let mut c = Cluster::with_room(3, 1, calm());
     // Node 2 does not hear that node 0 has handed over its data. So it does not know that layout 1

@@ -90,6 +90,7 @@ fn a_routine_exchange_repairs_a_difference_that_two_comparisons_have_found() {
 
 /// No two comparisons find the same difference, so the exchange begins after the 16th.
 #[test]
+#[ignore = "slow"]
 fn writes_in_flight_do_not_hide_a_lasting_difference_for_long() {
     let mut c = Cluster::at_rest(3, comparing());
     let keys = c.keys_of_one_partition(2);
@@ -160,6 +161,7 @@ fn an_overloaded_node_defers_routine_exchanges() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overloaded_nodes_defer_garbage_collection() {
     let with_garbage = || {
         let limits = Limits {

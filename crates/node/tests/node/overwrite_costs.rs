@@ -54,6 +54,7 @@ fn with_tombstones(keys: usize, value_bytes: usize, limits: Limits) -> (Cluster,
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_do_not_grow_while_a_replica_is_down() {
     for kind in [BucketKind::Register, BucketKind::Lww] {
         let mut c = Cluster::at_rest_with_clocks(3, with_gc());
@@ -131,6 +132,7 @@ fn a_corrupt_index_row_does_not_purge_tombstones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn grown_records_are_purged_in_bounded_steps() {
     for intervals in [500, 2_000] {
         let mut c = Cluster::at_rest(3, with_gc());
@@ -158,6 +160,7 @@ fn grown_records_are_purged_in_bounded_steps() {
 /// each key spans many of these holes. Both sizes are large enough that the dots of one key lie on
 /// different pages of the clock.
 #[test]
+#[ignore = "slow"]
 fn a_node_or_a_region_that_was_away_leaves_no_debt() {
     for (regions, away) in [(&EU_AND_US[..3], 2..3), (&EU_AND_US[..], 3..6)] {
         let [few, many] = [360, 1_440].map(|count| {
@@ -372,6 +375,7 @@ fn a_lost_index_row_does_not_purge_tombstones() {
 /// Without the dot cache, each overwrite adds a tombstone interval. Garbage collection takes over
 /// when the intervals are too many to carry.
 #[test]
+#[ignore = "slow"]
 fn the_record_of_a_busy_key_stays_bounded() {
     const OVERWRITES: usize = 30;
     let limits = Limits {

@@ -85,6 +85,7 @@ fn read_during_batches(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_page_shows_each_batch_as_a_whole_in_every_order_of_messages() {
     let mut orders = 0;
     for reader in 0..3 {
@@ -118,6 +119,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
+    #[ignore = "slow"]
     fn a_page_of_all_replicas_shows_each_batch_as_a_whole(
         reader in 0..3_usize,
         choices in proptest::collection::vec(any::<prop::sample::Index>(), 40),

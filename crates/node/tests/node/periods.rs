@@ -29,6 +29,7 @@ fn pass_with_skew(c: &mut Cluster, time: Duration) {
 
 /// All nodes begin each value at the same time. In the second case, a primary is down for days.
 #[test]
+#[ignore = "slow"]
 fn a_record_does_not_grow_with_each_value_that_expires() {
     let add = lasting(elements(&["a"], &[]), Lifetime::Ms(1_000));
     let count = lasting(increment(1), Lifetime::MsIfNew(1_000));
@@ -56,6 +57,7 @@ fn a_record_does_not_grow_with_each_value_that_expires() {
 
 /// The elements of former values count for the limits. A write that needs their room removes them.
 #[test]
+#[ignore = "slow"]
 fn expired_elements_make_room_for_others() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     let mut next = 0;
@@ -168,6 +170,7 @@ fn a_late_element_of_a_shortened_value_does_not_return() {
 
 /// A client logs in and out again and again. Each session leaves an expiry time.
 #[test]
+#[ignore = "slow"]
 fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);

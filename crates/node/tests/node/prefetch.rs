@@ -352,6 +352,7 @@ fn the_records_after_a_corrupt_row_of_the_tombstone_index_are_prefetched() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn drops_and_layout_changes_prefetch_their_rows() {
     for request in [drop_bucket(), layout_of(2, [0, 1, 3], &[])] {
         let c = Cluster::with_room(3, 1, calm());

@@ -149,6 +149,7 @@ fn a_crash_in_the_middle_leaves_no_rows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
     for crashes in [false, true] {
         let mut c = Cluster::with_room(3, 1, limits());
@@ -169,6 +170,7 @@ fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eight_times_the_keys_need_hardly_more_deletes() {
     for request in [drop_bucket(), without_node_2()] {
         let [few, many] = [1_200, 9_600].map(|count| {
@@ -185,6 +187,7 @@ fn eight_times_the_keys_need_hardly_more_deletes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_drop_of_a_small_bucket_does_not_read_the_leaves_of_a_large_one() {
     let [few, many] = [300, 4_800].map(|count| {
         let mut c = Cluster::with_room(3, 0, calm());

@@ -32,6 +32,7 @@ fn with_short_slices() -> Limits {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copying_a_partition() {
     assert_linear(|count| {
         let mut filled = Filled::with_holes(count);
@@ -41,6 +42,7 @@ fn copying_a_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn returning_after_an_absence() {
     assert_linear(|count| {
         let mut filled = Filled::new(count, calm());
@@ -57,6 +59,7 @@ fn returning_after_an_absence() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn puts_after_a_copy() {
     assert_linear(|count| {
         let mut filled = Filled::with_holes(count);
@@ -68,6 +71,7 @@ fn puts_after_a_copy() {
 
 /// The costs do not count for each key here, because a restart reads no key at all.
 #[test]
+#[ignore = "slow"]
 fn restarting() {
     assert_linear(|count| {
         let mut filled = Filled::new(count, calm());
@@ -81,6 +85,7 @@ fn restarting() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scrubbing() {
     assert_linear(|count| {
         let limits = Limits {
@@ -106,6 +111,7 @@ fn scrubbing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dropping_the_bucket() {
     assert_linear(|count| {
         let mut filled = Filled::new(count, with_short_slices());
@@ -119,6 +125,7 @@ fn dropping_the_bucket() {
 /// Each exchange listed all keys that only one replica had purged. Its jobs took the turns of the
 /// purge, so the slower replica fell further behind.
 #[test]
+#[ignore = "slow"]
 fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
     let mut filled = Filled::new(MANY, with_short_slices());
     filled.c.disconnect(2);
@@ -156,6 +163,7 @@ fn a_purge_leaves_room_for_the_writes_of_clients() {
 
 /// Each slice began at the first leaf, and passed the markers of all leaves that were deleted.
 #[test]
+#[ignore = "slow"]
 fn deleting_a_partition_that_has_moved() {
     assert_linear(|count| {
         let c = Cluster::with_room(3, 1, calm());
@@ -170,6 +178,7 @@ fn deleting_a_partition_that_has_moved() {
 
 /// With ten million needless deletes in the tombstone index, each status stopped the node.
 #[test]
+#[ignore = "slow"]
 fn a_purge_deletes_only_the_index_rows_that_exist() {
     let [without, with] = [0, FEW].map(|overwritten| {
         let mut filled = Filled::new(FEW, calm());
@@ -187,6 +196,7 @@ fn a_purge_deletes_only_the_index_rows_that_exist() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn asking_for_the_status() {
     assert_linear(|count| {
         let mut filled = Filled::new(count, calm());
@@ -199,6 +209,7 @@ fn asking_for_the_status() {
 
 /// The status counts keys with tombstones. It passed the markers of all that were purged.
 #[test]
+#[ignore = "slow"]
 fn asking_for_the_status_after_tombstones_were_purged() {
     assert_linear(|count| {
         let mut filled = Filled::new(count, with_gc());
@@ -213,6 +224,7 @@ fn asking_for_the_status_after_tombstones_were_purged() {
 
 /// The purge keeps the sums of the trees right, so no node reads its leaves again.
 #[test]
+#[ignore = "slow"]
 fn replicas_are_compared_while_a_bucket_is_purged() {
     let mut filled = Filled::new(MANY, with_short_slices());
     let c = &mut filled.c;
@@ -230,6 +242,7 @@ fn replicas_are_compared_while_a_bucket_is_purged() {
 /// With slices of 8 units, a part of a tree gets detailed sums from 64 keys on. This vnode has 150
 /// keys in each part.
 #[test]
+#[ignore = "slow"]
 fn one_missed_write_is_found_without_reading_the_leaves_of_its_part() {
     let limits = Limits {
         slice_units: 8,

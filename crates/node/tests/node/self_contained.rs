@@ -68,6 +68,7 @@ fn later_work(kind: BucketKind, ttl: Option<Duration>, limits: Limits) -> Vec<(A
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_replica_reads_or_writes_a_key_after_its_overwrite() {
     let limits = || Limits {
         scrub_interval: calm().scrub_interval,
@@ -84,6 +85,7 @@ fn no_replica_reads_or_writes_a_key_after_its_overwrite() {
 
 /// A replica is down, so nothing is purged. Each restart of the coordinator adds an actor.
 #[test]
+#[ignore = "slow"]
 fn the_size_of_a_record_depends_only_on_the_number_of_restarts() {
     const RESTARTS: usize = 12;
     let [few, many] = [10, 60].map(|overwrites| {
@@ -340,6 +342,7 @@ fn has_rows(c: &Cluster, fault: Fault) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_expiry_or_a_delete_gives_back_all_space() {
     use Fault::{LostRecord, NoPrimary, Rollback};
     for kind in WHOLE_KINDS {

@@ -59,6 +59,7 @@ fn assert_not_satisfied(c: &mut Cluster, session: &Session, at: usize, request: 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_session_never_reads_what_it_has_removed() {
     let mut c = two_regions(BucketKind::Set);
     fill(&mut c, 0);
@@ -80,6 +81,7 @@ fn a_session_never_reads_what_it_has_removed() {
 
 /// One request has seen the set before the removals, and the client sends both tokens.
 #[test]
+#[ignore = "slow"]
 fn an_older_token_does_not_undo_removals() {
     let mut c = two_regions(BucketKind::Set);
     fill(&mut c, 0);
@@ -140,6 +142,7 @@ fn with_room_for(bytes: u32) -> Options {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_truncated_session_needs_all_replicas() {
     let small = with_room_for(100);
     let mut c = two_regions(BucketKind::Set);

@@ -75,6 +75,7 @@ fn the_exchanges_find_what_a_stream_has_missed() {
 
 /// Rule R3: node 2 never had the replaced values, so only an exchange may tell it of their dots.
 #[test]
+#[ignore = "slow"]
 fn a_stream_adopts_no_dots() {
     let mut filled = Filled::with_holes(KEYS);
     filled.lose_disk();
@@ -94,6 +95,7 @@ fn a_stream_adopts_no_dots() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_complete_vnode_that_lacks_most_keys_gets_a_stream() {
     let mut filled = Filled::new(0, calm());
     filled.keys = Filled::new(KEYS, calm()).keys;
@@ -132,6 +134,7 @@ fn with_third_page(change: impl Fn(&mut Option<StreamPage>)) -> Filled {
 
 /// A defective sender could otherwise keep a stream going for ever.
 #[test]
+#[ignore = "slow"]
 fn a_page_that_does_not_advance_interrupts_the_stream() {
     let mut filled = with_third_page(|page| page.as_mut().unwrap().next = Some(Bytes::new()));
     let before = filled.c.counted(2, "ExchangeBroken");
@@ -142,6 +145,7 @@ fn a_page_that_does_not_advance_interrupts_the_stream() {
 
 /// Otherwise a later stream would begin in the middle.
 #[test]
+#[ignore = "slow"]
 fn a_complete_vnode_forgets_the_position_of_an_unfinished_stream() {
     let has_position = |filled: &Filled| {
         let rows = filled.c.disks[2].keys(Family::Meta);

@@ -113,6 +113,7 @@ fn a_put_that_races_with_a_creation_can_be_exported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_creations_keep_the_puts_of_both() {
     for (one, other) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1), (0, 0)] {
         let mut c = cluster(3);

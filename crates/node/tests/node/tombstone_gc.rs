@@ -376,6 +376,7 @@ fn run_between_regions(c: &mut Cluster, wire: &mut VecDeque<(Time, Envelope)>, t
 /// deletes per second. So it has as much to do as each of four such nodes that share 256 partitions
 /// and 5,000 deletes per second.
 #[test]
+#[ignore = "slow"]
 fn tombstones_are_collected_as_fast_as_they_arrive() {
     const DELETES_PER_SECOND: u64 = 1_250;
     let limits = Limits {

@@ -92,6 +92,7 @@ fn new(b: Option<String>, c: Option<Vec<String>>, d: Option<Added>) -> New {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fields_of_later_versions_are_skipped() {
     for entries in [0, 1, 15, 16, 300] {
         let text = "k".repeat(entries);

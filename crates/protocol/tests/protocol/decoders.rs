@@ -2,8 +2,8 @@
 //! result again gives the same value.
 //!
 //! An input is a list of changes to a valid message, because random bytes would rarely pass the
-//! first check. To run more cases, use `PROPTEST_CASES=100000000 cargo test -p quorate-protocol
-//! decoders`.
+//! first check. To run more cases, use `PROPTEST_CASES=100000000 cargo test --profile checked
+//! --test protocol decoders -- --ignored`.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -106,6 +106,7 @@ fn messages_known() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn messages() {
     fuzz(&messages_known(), |bytes| {
         same(bytes, Message::decode, Message::encode);
@@ -123,6 +124,7 @@ fn range(actor: u128, after: u64, counter: u64) -> DotRange {
 }
 
 #[test]
+#[ignore = "slow"]
 fn records_and_clocks() {
     let sibling = |range, expires| Sibling {
         range,
@@ -149,6 +151,7 @@ fn records_and_clocks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn contexts() {
     let key = ContextKey::new(&[7; 32]);
     let sealed = key.seal("b", b"k", b"a context");
@@ -159,6 +162,7 @@ fn contexts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn crdts() {
     let elements: BTreeSet<String> = ["a".to_owned(), "b".to_owned()].into();
     let change = Operation::Change {
@@ -197,6 +201,7 @@ fn layout() -> Layout {
 }
 
 #[test]
+#[ignore = "slow"]
 fn layouts() {
     let known = LiveLayouts {
         current: layout(),
@@ -216,6 +221,7 @@ fn layouts() {
 
 /// A member receives corrupt copies of the packets that other members send in their first seconds.
 #[test]
+#[ignore = "slow"]
 fn gossip() {
     let member = |id: u64| {
         let identity = Identity {
@@ -266,6 +272,7 @@ fn gossip() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn traces() {
     let known = b"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_vec();
     fuzz(&[known], |bytes| {

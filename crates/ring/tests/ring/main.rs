@@ -3,9 +3,9 @@
 
 mod alterations;
 mod clusters;
-mod figures;
 mod forms;
 mod judge;
 mod machines;
 mod placement;
 mod preferences;
+mod release_gate;

@@ -105,6 +105,7 @@ fn with_deleted_values(dir: &Path, by_range: bool) -> (Database, CommitSeq) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_file_contains_an_erased_value() {
     for by_range in [false, true] {
         let dir = tempdir().unwrap();
@@ -121,6 +122,7 @@ fn no_file_contains_an_erased_value() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_erasure_starts_again_after_a_restart() {
     let dir = tempdir().unwrap();
     let (db, seq) = with_deleted_values(dir.path(), false);
@@ -135,6 +137,7 @@ fn an_erasure_starts_again_after_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_erasure_waits_for_the_files_of_an_iterator() {
     let dir = tempdir().unwrap();
     let (db, seq) = with_deleted_values(dir.path(), false);

@@ -78,6 +78,7 @@ fn filled(dir: &Path, family: Family) -> Rocks {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seek_that_ends_before_large_values_does_not_read_them() {
     for family in [Family::Records, Family::Hints] {
         let dir = tempdir().unwrap();
@@ -131,6 +132,7 @@ pub(crate) fn wait_until(mut done: impl FnMut() -> bool, otherwise: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_in_a_large_value_is_reported_as_corruption() {
     let dir = tempdir().unwrap();
     filled(dir.path(), Family::Records).close().unwrap();
@@ -158,6 +160,7 @@ fn a_flipped_bit_in_a_large_value_is_reported_as_corruption() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_space_of_deleted_large_values_is_freed() {
     let dir = tempdir().unwrap();
     let mut rocks = filled(dir.path(), Family::Records);
@@ -182,6 +185,7 @@ fn the_space_of_deleted_large_values_is_freed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_space_of_a_deleted_range_is_freed_also_after_a_restart() {
     for restarts in [false, true] {
         let dir = tempdir().unwrap();
@@ -229,6 +233,7 @@ fn the_space_of_small_values_is_freed_without_further_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compactions_do_not_move_large_values_without_garbage() {
     let dir = tempdir().unwrap();
     let mut rocks = filled(dir.path(), Family::Records);
@@ -248,6 +253,7 @@ fn compactions_do_not_move_large_values_without_garbage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_nearly_full_disk_gets_space_back_without_further_writes() {
     let dir = tempdir().unwrap();
     let mut rocks = filled(dir.path(), Family::Records);
@@ -290,6 +296,7 @@ fn filled_without_blobs(dir: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_compaction_moves_large_values_out_of_data_blocks() {
     let dir = tempdir().unwrap();
     filled_without_blobs(dir.path());

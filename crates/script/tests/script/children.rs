@@ -27,8 +27,6 @@ fn a_confined_process_reaches_no_file_socket_or_process() {
 
 #[tokio::test]
 async fn a_child_is_confined_before_it_gets_a_script() {
-    // This one is inherited, because `dup` does not set `O_CLOEXEC`.
-    let _inherited = rustix::io::dup(std::io::stderr()).unwrap();
     let pool = Pool::new(settings());
     let child = child_of(&pool, &owner("a")).await;
     let read = |name| fs::read_to_string(format!("/proc/{child}/{name}"));
@@ -42,14 +40,18 @@ async fn a_child_is_confined_before_it_gets_a_script() {
         memory.unwrap().contains(&(512 << 20).to_string()),
         "{limits}"
     );
-    // Only root may look at these.
-    if let Ok(environment) = read("environ") {
-        assert_eq!(environment, "");
-        assert_eq!(
-            fs::read_dir(format!("/proc/{child}/fd")).unwrap().count(),
-            3
-        );
-    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn inspected_as_root_a_child_has_no_inherited_variables_or_files() {
+    // This one is inherited, because `dup` does not set `O_CLOEXEC`.
+    let _inherited = rustix::io::dup(std::io::stderr()).unwrap();
+    let pool = Pool::new(settings());
+    let child = child_of(&pool, &owner("a")).await;
+    assert_eq!(fs::read(format!("/proc/{child}/environ")).unwrap(), b"");
+    let files = fs::read_dir(format!("/proc/{child}/fd")).unwrap();
+    assert_eq!(files.count(), 3);
 }
 
 #[tokio::test]

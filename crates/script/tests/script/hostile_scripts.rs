@@ -44,6 +44,7 @@ async fn a_stack_overflow_ends_only_the_child() {
 }
 
 #[tokio::test]
+#[ignore = "asserts latency"]
 async fn a_script_ends_at_its_deadline() {
     let time_max = Duration::from_secs(1);
     let settings = || Settings {
@@ -68,6 +69,7 @@ async fn a_script_ends_at_its_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_script_has_a_limit_of_memory() {
     let texts = [
         "return string.rep('a', 1e9)",

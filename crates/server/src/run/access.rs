@@ -533,6 +533,7 @@ mod tests {
 
     /// Clients can use a credential as soon as it is created.
     #[tokio::test]
+    #[ignore = "asserts latency"]
     async fn a_node_looks_for_an_unknown_token_at_once() {
         let (mut table, old) = table_with(1);
         let (new_table, new) = table_with(2);

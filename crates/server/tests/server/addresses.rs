@@ -1,25 +1,14 @@
 //! Nodes whose addresses differ from the layout, and two processes that run as one node.
 
 use std::collections::BTreeSet;
-use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_server::RunningNode;
+use quorate_tests::free_address;
 
 use crate::common::{Cluster, ask, edit, load, node, run, until};
-
-/// Finds an address that is free for UDP and TCP.
-fn free_address() -> String {
-    loop {
-        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let address = udp.local_addr().unwrap();
-        if TcpListener::bind(address).is_ok() {
-            return address.to_string();
-        }
-    }
-}
 
 fn listen_elsewhere(config: &Path, key: &str, from: &str) -> String {
     let to = free_address();
@@ -29,6 +18,7 @@ fn listen_elsewhere(config: &Path, key: &str, from: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_port_was_changed_is_found_where_it_connects_from() {
     let mut cluster = Cluster::start(3);
     cluster.stop_node(2);
@@ -51,6 +41,7 @@ fn rotate_addresses(cluster: &mut Cluster, nodes: &[usize]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_find_each_other_after_they_have_swapped_addresses() {
     let mut cluster = Cluster::start(3);
     rotate_addresses(&mut cluster, &[1, 2]);
@@ -58,6 +49,7 @@ fn nodes_find_each_other_after_they_have_swapped_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_and_clients_find_all_nodes_after_all_have_exchanged_addresses() {
     let mut cluster = Cluster::start(3);
     rotate_addresses(&mut cluster, &[0, 1, 2]);
@@ -76,6 +68,7 @@ fn nodes_and_clients_find_all_nodes_after_all_have_exchanged_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
     let mut cluster = Cluster::start(3);
     cluster.stop_node(2);
@@ -87,6 +80,7 @@ fn a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_copy_of_a_node_is_refused_while_the_node_runs() {
     let mut cluster = Cluster::start(3);
     // Copy the node's data too, as when a virtual machine is cloned.

@@ -26,6 +26,7 @@ fn run<F: Future>(test: F) -> F::Output {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_tasks_share_one_client() {
     let cluster = Cluster::start(3);
     run(async {
@@ -83,6 +84,7 @@ fn content_type_and_metadata_are_stored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_endpoint_that_answers_is_enough() {
     let cluster = Cluster::start(3);
     run(async {
@@ -118,6 +120,7 @@ fn one_endpoint_that_answers_is_enough() {
 }
 
 #[test]
+#[ignore = "asserts latency"]
 fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
     let mut cluster = Cluster::start(3);
     run(async {
@@ -182,6 +185,7 @@ fn a_context_that_was_altered_is_refused() {
 
 /// Several tasks add one item each at the same time. No item may be lost.
 #[test]
+#[ignore = "slow"]
 fn the_value_contains_all_concurrent_updates() {
     let cluster = Cluster::start(3);
     run(async {

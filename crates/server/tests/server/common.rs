@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::{InitReport, NodeConfig, RunningNode, init_at};
+use quorate_tests::free_address;
 use tempfile::TempDir;
 
 /// The time limit for any condition of a healthy cluster, on a busy machine.
@@ -54,20 +54,10 @@ pub(crate) fn node(id: u64, quic: String, http: String) -> NodeSpec {
     }
 }
 
-/// Plans nodes on ports that are free now.
+/// Plans nodes on reserved ports.
 pub(crate) fn plans(count: usize) -> Vec<NodeSpec> {
-    let udp: Vec<UdpSocket> = (0..count)
-        .map(|_| UdpSocket::bind("127.0.0.1:0").unwrap())
-        .collect();
-    let tcp: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
-        .collect();
-    (0..count)
-        .map(|at| {
-            let quic = udp[at].local_addr().unwrap().to_string();
-            let http = tcp[at].local_addr().unwrap().to_string();
-            node(at as u64 + 1, quic, http)
-        })
+    (1..=count as u64)
+        .map(|id| node(id, free_address(), free_address()))
         .collect()
 }
 

@@ -39,6 +39,7 @@ async fn answer(connection: &mut Connection) -> Message {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_violation_of_the_protocol_closes_only_that_connection() {
     let cluster = Cluster::start(3);
     let config = cluster.client_config();

@@ -173,6 +173,7 @@ fn each_node_may_have_a_host_of_its_own() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_default_number_of_partitions_follows_the_largest_region() {
     let made = |nodes, regions: &[&str], partitions| {
         let dir = tempfile::tempdir().unwrap();

@@ -14,6 +14,7 @@ fn json(reply: &Reply) -> serde_json::Value {
 // ---- Status ----
 
 #[test]
+#[ignore = "slow"]
 fn every_node_reports_the_status_of_all_nodes() {
     let mut cluster = Cluster::start(3);
     cluster.put(0, "b/keys/k", "x");
@@ -222,6 +223,7 @@ fn the_default_format_of_metrics_is_that_of_prometheus() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn requests_are_counted() {
     let cluster = Cluster::start(3);
     let before = scrape(&cluster, 0);

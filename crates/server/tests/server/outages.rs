@@ -9,6 +9,7 @@ use quorate_client::{Client, Quorum};
 use crate::common::{Cluster, ask, run, until};
 
 #[test]
+#[ignore = "asserts latency"]
 fn requests_succeed_without_one_node_and_are_refused_without_two() {
     let mut cluster = Cluster::start(3);
     run(async {
@@ -62,6 +63,7 @@ fn requests_succeed_without_one_node_and_are_refused_without_two() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn data_survives_a_restart_of_all_nodes() {
     let mut cluster = Cluster::start(3);
     run(async {
@@ -94,6 +96,7 @@ fn data_survives_a_restart_of_all_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_survives_the_restart_of_each_node() {
     let mut cluster = Cluster::start(3);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -119,6 +122,7 @@ fn a_client_survives_the_restart_of_each_node() {
 }
 
 #[test]
+#[ignore = "asserts latency"]
 fn pending_requests_are_answered_when_a_node_is_stopped() {
     let mut cluster = Cluster::start(3);
     let url = format!("http://{}/v1/buckets/b/keys/", cluster.report.nodes[0].http);
@@ -158,6 +162,7 @@ fn pending_requests_are_answered_when_a_node_is_stopped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn hints_are_handed_off_when_their_target_returns() {
     let mut cluster = Cluster::start(4);
     // The total number of hints, once this many nodes have reported theirs.

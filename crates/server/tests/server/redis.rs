@@ -33,6 +33,7 @@ fn ask(cluster: &Cluster, node: usize, commands: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
     let cluster = start();
     let first = ask(
@@ -54,6 +55,7 @@ fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_thousand_commands_may_be_sent_before_a_reply_is_read() {
     let cluster = start();
     let commands: Vec<String> = (0..1000).map(|at| format!("INCR {}", at % 10)).collect();
@@ -63,6 +65,7 @@ fn a_thousand_commands_may_be_sent_before_a_reply_is_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_of_all_nodes_may_use_a_new_database_at_the_same_time() {
     let cluster = start();
     for database in 1..=5 {
@@ -90,6 +93,7 @@ fn clients_of_all_nodes_may_use_a_new_database_at_the_same_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_delete_with_a_context_leaves_a_later_value() {
     let cluster = start();
     let path = "redis-0/crdt/k";

@@ -22,6 +22,7 @@ fn state(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_refused_request_changes_nothing() {
     let cluster = Cluster::start_with(&plans(3), "value_bytes_max = 65536");
     let send = |request: &str, header: &str, body: &str| {

@@ -105,6 +105,7 @@ fn values_that_were_not_read_stay_as_siblings_until_a_put_replaces_both() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_no_replica_forwards_requests() {
     let cluster = Cluster::start(5);
     run(async {
@@ -134,6 +135,7 @@ fn a_node_that_is_no_replica_forwards_requests() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_and_empty_values_come_back_whole() {
     let cluster = Cluster::start(3);
     let large: Vec<u8> = (0..8 << 20).map(|i: usize| (i % 251) as u8).collect();

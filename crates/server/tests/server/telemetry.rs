@@ -96,6 +96,7 @@ fn attribute(of: &Value, name: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_put_is_one_trace_with_a_span_for_each_replica() {
     let collector = Collector::start();
     let settings = format!("otlp_endpoint = \"{}\"", collector.endpoint);

@@ -44,6 +44,7 @@ fn metric(cluster: &Cluster, at: usize, series: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_resumes_at_another_node_with_any_well_formed_id() {
     let cluster = Cluster::start(3);
     cluster.put(0, "b/keys/k", "one");
@@ -73,6 +74,7 @@ fn a_watch_refuses_the_parameters_of_other_requests() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watchers_of_one_key_share_their_reads_and_leave_nothing_behind() {
     let cluster = Cluster::start(3);
     let mut streams: Vec<_> = (0..100)
@@ -108,6 +110,7 @@ fn watchers_of_one_key_share_their_reads_and_leave_nothing_behind() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_watch_ends_if_its_values_exceed_the_budget_of_its_client() {
     let settings = "value_bytes_max = 65536\nhttp_response_bytes_max = 1048576\n";
     let cluster = Cluster::start_with(&plans(3), settings);

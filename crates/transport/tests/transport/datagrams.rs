@@ -74,6 +74,7 @@ fn old_datagrams_make_room_for_new_ones() {
 
 /// Large queued frames take long to send. A datagram does not wait for them.
 #[test]
+#[ignore = "asserts latency"]
 fn large_frames_do_not_delay_datagrams() {
     run(async {
         let mut pair = pair(Tuning {

@@ -314,15 +314,13 @@ fn closing_an_endpoint_notifies_all_peers() {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn nodes_dial_each_other_over_ipv6() {
     run(async {
         let authority = quorate_transport::Authority::create(common::CLUSTER).unwrap();
         let one = common::credentials(&authority, Identity::Node(1));
         let two = common::credentials(&authority, Identity::Node(2));
-        let Ok((one, mut acceptor)) = Endpoint::bind("[::1]:0".parse().unwrap(), &one, calm())
-        else {
-            return; // This machine has no IPv6.
-        };
+        let (one, mut acceptor) = Endpoint::bind("[::1]:0".parse().unwrap(), &one, calm()).unwrap();
         let (two, _other) = Endpoint::bind("[::]:0".parse().unwrap(), &two, calm()).unwrap();
         let (dialled, accepted) = tokio::join!(
             two.dial(one.local_addr(), Expected::Node(1)),

@@ -195,6 +195,7 @@ fn garbage_datagrams_affect_no_connection() {
 }
 
 #[test]
+#[ignore = "asserts latency"]
 fn a_silent_dialler_is_disconnected_and_delays_no_other() {
     run(async {
         let tuning = Tuning {
@@ -308,6 +309,7 @@ fn a_dialled_node_connects_while_strangers_occupy_all_places() {
 }
 
 #[test]
+#[ignore = "asserts latency"]
 fn a_silent_peer_is_detected_within_about_a_second() {
     let authority = Authority::create(CLUSTER).unwrap();
     let node = common::credentials(&authority, Identity::Node(1));

@@ -462,6 +462,7 @@ fn a_renewed_endpoint_uses_the_new_certificate_for_new_connections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_renewed_dialler_connects_after_its_old_certificate_has_expired() {
     run(async {
         let mut pair = pair(calm());

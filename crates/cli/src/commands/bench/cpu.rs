@@ -61,6 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
     fn cpu_time_grows_until_a_process_has_ended() {
         let own = [std::process::id() as i32];
         let before = Cpu::read(&own);

@@ -101,6 +101,7 @@ mod tests {
     /// Coordinated omission: the stall lasts for four tenths of the run. A closed loop sends only
     /// one request during it. An open loop counts all requests that were due.
     #[tokio::test]
+    #[ignore = "asserts latency"]
     async fn an_open_loop_counts_a_stall_for_every_request_that_was_due() {
         let closed = with_stall(Load::Closed(1)).await;
         assert!(closed[closed.len() * 9 / 10] < 100, "{closed:?}");

@@ -1,0 +1,3 @@
+//! Measurements that only `scripts/test --all` runs.
+
+mod figures;

@@ -1,0 +1,329 @@
+//! Fixed simulator seeds. Run the ignored ones optimised:
+//! `cargo test --profile checked --test seeds -- --ignored --skip release_gate`.
+
+mod release_gate;
+
+use quorate_protocol::Symptom;
+use quorate_sim::history::Kind;
+use quorate_sim::{Mutant, Profile, check_seed};
+
+/// A sample that is small enough for an unoptimised build.
+mod sample {
+    use super::{Profile, hold};
+
+    #[test]
+    fn faults() {
+        hold([(1, Profile::SHORT)], &[]);
+    }
+
+    #[test]
+    fn layout_changes() {
+        hold([(1, Profile::CHANGES)], &[]);
+    }
+
+    #[test]
+    fn regions() {
+        hold([(1, Profile::REGIONS)], &[]);
+    }
+
+    #[test]
+    fn linearizable_buckets() {
+        hold([(1, Profile::LINEARIZABLE)], &[]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_without_faults_hold() {
+    for seed in 0..20 {
+        let report = check_seed(seed, &Profile::CALM);
+        assert!(
+            report.violations.is_empty(),
+            "seed {seed}: {:#?}",
+            report.violations
+        );
+        // Requests may be refused after a bucket drop, because their contexts are from before the
+        // drop. A condition that does not hold is not a fault of the cluster, and neither is a
+        // client that leaves before its answer.
+        let drops = report.history.iter().any(|op| op.kind == Kind::Drop);
+        let conditions = report.history.iter().filter(|op| op.condition_failed);
+        let left = report.counts.get("client left").copied().unwrap_or(0);
+        let answered = report.succeeded + conditions.count() as u64 + left;
+        assert!(
+            drops || answered * 10 > report.operations * 9,
+            "seed {seed}: {answered} of {}",
+            report.operations
+        );
+    }
+}
+
+/// Checks that all seeds pass, and that each event in `sometimes` happened in at least one of them.
+/// Each change of the protocol moves a rare event to other seeds. So while one is missing, up to
+/// 1,000 further seeds of the last profile run.
+fn hold(seeds: impl IntoIterator<Item = (u64, Profile)>, sometimes: &[&str]) {
+    let seeds = Vec::from_iter(seeds);
+    let (last, profile) = seeds.last().cloned().unwrap();
+    let further = (last + 1..=last + 1_000).map(|seed| (seed, profile.clone()));
+    let (given, mut missing) = (seeds.len(), sometimes.to_vec());
+    for (at, (seed, profile)) in seeds.into_iter().chain(further).enumerate() {
+        let report = check_seed(seed, &profile);
+        assert!(
+            report.violations.is_empty(),
+            "seed {seed}: {:#?}",
+            report.violations
+        );
+        missing.retain(|what| !report.counts.contains_key(*what));
+        if at + 1 >= given && missing.is_empty() {
+            return println!("the last seed was {seed}");
+        }
+    }
+    panic!("{missing:?} never happened");
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_faults_hold() {
+    let sometimes = [
+        "MissingValueDeleted",
+        "TombstonesConfirmed",
+        "CorruptionRepaired",
+        "DiskBehind",
+        "ExpiredDataDeleted",
+        "ExpiredDropped",
+        "FallbackCoordinated",
+        "HandedOff",
+        "HedgeWon",
+        "LossFound",
+        "empty disk",
+        "ReadForSession",
+        "Recovered",
+        "PageStreamed",
+        "ValueRestored",
+        "ValuePruned",
+        "cold rows",
+        "hanging disk",
+        "header",
+        "self-contained record",
+        "sole value that awaits a purge",
+        "corrupt entry of a tree",
+        Symptom::Slow.text(),
+        Symptom::Flapping.text(),
+        Symptom::SyncsHang.text(),
+        Symptom::ReadsHang.text(),
+        "put in a superseded generation",
+        "ParkedRefused",
+        "watch: with notifications",
+        "watch: by the timer",
+        "watch: reconnect",
+        "watch: probed",
+    ];
+    // In seed 226, an exchange streams its records.
+    let seeds = (0..120).chain([226]);
+    hold(seeds.map(|seed| (seed, Profile::SHORT)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_changes_of_the_layout_hold() {
+    let moves = (0..20).map(|seed| (seed, Profile::MOVES));
+    // In seed 143, a put to a node that does not know the kind of its bucket yet meets a new
+    // layout. In the last seed, clock skew lets an `lww` put lose against an earlier one.
+    let seeds = (0..60).chain([143, 179_846_810_119_468]);
+    let changes = seeds.map(|seed| (seed, Profile::CHANGES.without_alterations()));
+    // Some layout changes were overtaken by others, and some nodes were permanently lost.
+    let sometimes = [
+        "LayoutOvertaken",
+        "permanently lost",
+        "forced",
+        "change with full disks",
+    ];
+    hold(moves.chain(changes), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_changes_of_n_hold() {
+    first_seeds_hold(12, &Profile::CHANGES, &["n raised", "n lowered"]);
+}
+
+/// All kinds of alterations, and a change that is complete.
+const ALTERATIONS: [&str; 6] = [
+    "n raised",
+    "n lowered",
+    "region added",
+    "region removed",
+    "home moved",
+    "LayoutComplete",
+];
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_alterations_hold() {
+    let others = ["LayoutOvertaken", "join", "leave", "set chosen"];
+    let sometimes = [&ALTERATIONS[..], &others[..]].concat();
+    let repair_outlasts_a_lower_n = 179_868_332_100_000;
+    let leaf_turns_corrupt_during_a_cleanup = 940_000_906;
+    let seeds = [
+        repair_outlasts_a_lower_n,
+        leaf_turns_corrupt_during_a_cleanup,
+    ]
+    .into_iter()
+    .chain(0..60);
+    hold(seeds.map(|seed| (seed, Profile::ALTERATIONS)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn conditional_writes_have_one_winner_while_the_home_moves() {
+    let sometimes = [&ALTERATIONS[..], &["request succeeded"][..]].concat();
+    first_seeds_hold(30, &Profile::HOME_MOVES, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_handovers_hold() {
+    let sometimes = ["restart", "LayoutComplete", "OwnershipAcquired"];
+    // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first. In seed
+    // 142, a node stops being a replica while it tries other coordinators. In seed 1256, the
+    // only coordinator that is left in the old layout is about to stop.
+    let seeds = (0..12).chain([42, 95, 142, 1256]);
+    hold(seeds.map(|seed| (seed, Profile::HANDOVERS)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_overload_hold() {
+    hold([(1, Profile::OVERLOAD)], &["request shed"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_a_focus_hold() {
+    for profile in Profile::ALL.iter().filter(|one| one.focus.is_some()) {
+        println!("{}", profile.name);
+        hold((0..4).map(|seed| (seed, profile.clone())), &[]);
+    }
+    // A put without a context replaces an extended value whose data its coordinator has deleted.
+    let profile = Profile::ALL
+        .into_iter()
+        .find(|one| one.name == "missed-extensions");
+    hold([(891_100_122, profile.unwrap())], &[]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_updates_hold() {
+    let sometimes = ["other version", "upgrade", "too old for its cluster"];
+    // In seed 83, a node of the old version hears of the new level.
+    let seeds = (0..60).chain([83]);
+    hold(seeds.map(|seed| (seed, Profile::UPDATES)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_idle_peers_hold() {
+    // In the last two seeds, a node gains only a fourth copy, and needs room for it.
+    let seeds = (0..10).chain([179_844_184_700_038, 179_845_460_000_031]);
+    hold(
+        seeds.map(|seed| (seed, Profile::IDLE_PEERS)),
+        &["partition", "LayoutRetired"],
+    );
+    let rollbacks = Profile {
+        nodes: Profile::IDLE_PEERS.nodes,
+        ..Mutant::ForgetCommits.profile()
+    };
+    hold(
+        (0..5).map(|seed| (seed, rollbacks.clone())),
+        &["rollback", "LossFound"],
+    );
+}
+
+/// From 10 to 100 nodes, the logarithm doubles.
+#[test]
+#[ignore = "slow"]
+fn the_costs_of_a_node_grow_at_most_with_the_logarithm_of_the_cluster() {
+    let [small, large] = [10, 100].map(quorate_sim::steady_costs);
+    println!("{small:.2?}\n{large:.2?}");
+    let [idle, with_two_puts] = large;
+    assert!(idle.messages <= 2.0 * small[0].messages);
+    assert!(with_two_puts.messages <= 2.0 * small[1].messages);
+    // The reports in turn still spread the number of the first put.
+    assert!(idle.syncs < 0.1);
+    assert!((2.0..=4.0).contains(&(with_two_puts.syncs / 2.0)));
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_two_regions_hold() {
+    let sometimes = [
+        "HintStored",
+        "Forwarded",
+        "Relayed",
+        "RelayFailed",
+        "partition",
+    ];
+    hold((0..60).map(|seed| (seed, Profile::REGIONS)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_retirements_hold() {
+    let sometimes = ["region retired", "retirement stalled"];
+    hold((0..20).map(|seed| (seed, Profile::RETIREMENTS)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_hiccups_hold() {
+    let sometimes = ["hiccup", "Forwarded", "HedgeWon"];
+    let watched_set_expires_in_part = 179_869_149_200_047;
+    let seeds = [watched_set_expires_in_part].into_iter().chain(0..10);
+    hold(seeds.map(|seed| (seed, Profile::HICCUPS)), &sometimes);
+}
+
+/// Like [`hold`], for the first seeds of one profile.
+fn first_seeds_hold(count: u64, profile: &Profile, sometimes: &[&str]) {
+    hold((0..count).map(|seed| (seed, profile.clone())), sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_linearizable_buckets_hold() {
+    let sometimes = [
+        "BallotPrepared",
+        "BallotRejected",
+        "StalledLogResumed",
+        "LayoutComplete",
+        "LossFound",
+        "CorruptionRepaired",
+        "corrupt acceptor row",
+        "request succeeded",
+        "linearizable: condition failed",
+        "linearizable: refused",
+        "linearizable: unknown",
+        "linearizable: retry",
+    ];
+    let sometimes = [&ALTERATIONS[..], &sometimes[..]].concat();
+    first_seeds_hold(60, &Profile::LINEARIZABLE, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn linearizable_requests_survive_handovers() {
+    let sometimes = ["restart", "LayoutComplete", "request succeeded"];
+    first_seeds_hold(12, &Profile::LINEARIZABLE_HANDOVERS, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn linearizable_requests_succeed_with_a_connected_majority() {
+    let sometimes = ["cut link", "minority down", "ProposerBackedOff"];
+    first_seeds_hold(12, &Profile::LINEARIZABLE_CUTS, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn linearizable_buckets_survive_moves_and_a_dead_owner() {
+    let sometimes = ["zombie with a majority", "request succeeded"];
+    first_seeds_hold(12, &Profile::LINEARIZABLE_MOVES, &sometimes);
+}

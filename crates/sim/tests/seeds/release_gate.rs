@@ -1,0 +1,199 @@
+//! Mutation tests and a long seed campaign, which only `scripts/test --all` runs.
+
+use std::collections::BTreeMap;
+
+use quorate_sim::{Mutant, Profile, check_seed, run_seed};
+
+/// One test for each mutant, so that all CPUs have work until the end. To run one of them: `cargo
+/// test --profile checked --test seeds OverwriteCorrupt -- --ignored --nocapture`.
+macro_rules! test_mutants {
+    ($($mutant:ident)*) => {
+        #[allow(non_snake_case)]
+        mod mutants {
+            $(#[test]
+            #[ignore = "slow"]
+            fn $mutant() {
+                super::is_caught(super::Mutant::$mutant, 2_000);
+            })*
+        }
+
+        // This does not compile if a mutant has no test.
+        const _: fn(Mutant) = |mutant| match mutant {
+            $(Mutant::$mutant => {})*
+        };
+    };
+}
+
+test_mutants! {
+    DropContexts
+    ReuseCounter
+    AckBeforeSync
+    LoseTombstones
+    AckWithoutMerge
+    SplitBatches
+    ReadOne
+    GreedyContext
+    IgnoreBucketDrops
+    ServeTheDropped
+    IgnoreConditions
+    ListOne
+    ExtendTtl
+    LoseTtl
+    SkipHintFlush
+    CountFallbackForPw
+    PurgeEarly
+    ExchangeNothing
+    BootstrapNothing
+    WriteNewAlone
+    AcceptAnyLayout
+    ForgetSessions
+    OverwriteCorrupt
+    TrustOwnClock
+    CoordinateAnywhere
+    IgnoreOwnership
+    StopSilently
+    OverwriteEverywhere
+    ForgetLevel
+    LoseEnds
+    LoseMarks
+    ReorderLists
+    RunTwice
+    ResendAnyWrite
+    TearScript
+    IgnoreWatch
+    LosePages
+    WidenDotRanges
+    PurgeUnconfirmed
+    CarryLastTombstone
+    MarkAllSelfContained
+    CarryBesideSiblings
+    KeepStaleHeader
+    TrustOldSums
+    DeleteWholePartition
+    LoseOtherLeaves
+    KeepDroppedLeaves
+    NotifyOnlyFirst
+    WatchWithoutSession
+    IgnoresAccepted
+    IgnoresPromise
+    NoCatchUp
+    UnconfirmedRead
+    MergeBeforeChosen
+    TearEntries
+    TrimsEarly
+    RowNotCopied
+    UnfencedVote
+    CountInitialReplicas
+    DescribeInitialSet
+    ReuseAlteredSet
+    AllowImpossibleQuorum
+    SkipOtherHome
+    KeepErasedRecords
+    ReportErasedEarly
+    // These need several faults in a row, so each runs with a `Focus`.
+    ForgetCommits
+    ConfirmExpiry
+    TakeOldWrites
+    ServeOldReads
+    LetAllVote
+    RestoreAll
+    AdoptWithoutTombstones
+    HideRemovals
+    AdmitAll
+    DeferNothing
+}
+
+/// The seed that last caught a mutant after a long search. It is tried first. If a change of the
+/// protocol makes that test slow again, copy the seed that the test prints.
+fn known_seed(mutant: Mutant) -> Option<u64> {
+    match mutant {
+        Mutant::AdoptWithoutTombstones => Some(363),
+        Mutant::KeepDroppedLeaves => Some(80),
+        Mutant::LoseOtherLeaves => Some(631),
+        Mutant::OverwriteCorrupt => Some(491),
+        Mutant::WriteNewAlone => Some(117),
+        _ => None,
+    }
+}
+
+fn is_caught(mutant: Mutant, seeds: u64) {
+    let without = mutant.profile();
+    let profile = without.clone().with(mutant);
+    // If a node finds one of its invariants broken, it panics. That counts as caught too.
+    let survives = |seed: &u64| {
+        std::panic::catch_unwind(|| run_seed(*seed, &profile)).is_ok_and(|report| {
+            report
+                .violations
+                .first()
+                .inspect(|why| println!("{why}"))
+                .is_none()
+        })
+    };
+    let mut candidates = known_seed(mutant).into_iter().chain(0..seeds);
+    let caught = candidates.find(|seed| !survives(seed));
+    println!("{mutant:?} is caught by seed {caught:?}");
+    let seed = caught.unwrap_or_else(|| panic!("{mutant:?} survives {seeds} seeds"));
+    // The seed must fail because of the mutant, and not for another reason.
+    let violations = run_seed(seed, &without).violations;
+    assert!(
+        violations.is_empty(),
+        "seed {seed} fails without a mutant: {violations:#?}"
+    );
+}
+
+/// Runs many seeds, for example `QUORATE_SIM_SEEDS=100000..120000 cargo test --profile checked
+/// --test seeds campaign -- --ignored`. `QUORATE_SIM_PROFILE` selects the profile.
+#[test]
+#[ignore = "takes minutes; `quorate sim` does the same with progress"]
+fn a_campaign_holds() {
+    let range = std::env::var("QUORATE_SIM_SEEDS").unwrap_or_else(|_| "1000..2000".to_owned());
+    let (first, end) = range.split_once("..").expect("QUORATE_SIM_SEEDS=A..B");
+    let number = |text: &str| text.parse::<u64>().expect("QUORATE_SIM_SEEDS=A..B");
+    let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+    let profile = std::env::var("QUORATE_SIM_PROFILE").unwrap_or_else(|_| "short".to_owned());
+    let profile: Profile = profile.parse().expect("QUORATE_SIM_PROFILE");
+    let (mut operations, mut bad) = (0, 0);
+    for seed in number(first)..number(end) {
+        let report = check_seed(seed, &profile);
+        operations += report.operations;
+        for (what, count) in report.counts {
+            *counts.entry(what).or_default() += count;
+        }
+        if !report.violations.is_empty() {
+            bad += 1;
+            println!("seed {seed}: {:#?}", report.violations);
+        }
+    }
+    println!("{range}: {operations} operations, {bad} bad seeds, {counts:#?}");
+    assert_eq!(bad, 0, "some seeds of {range} failed");
+    for rare in [
+        "ConditionHeld",
+        "ConditionFailed",
+        "ExpiredDropped",
+        "ExpiredHidden",
+        "Explained",
+        "ListMismatch",
+        "ListReplicaLost",
+        "ListEscalated",
+        "page turned",
+        "client left",
+        "HintRequested",
+        "HintStored",
+        "HintRefused",
+        "HintDropped",
+        "HandedOff",
+        "HandoffAgain",
+        "HandoffRefused",
+        "FallbackCoordinated",
+        "FallbackRead",
+        "HedgeSent",
+        "HedgeWon",
+        "HedgeRefused",
+        "Probed",
+        "ReadForSession",
+        "ReadEscalated",
+        "RepairDropped",
+    ] {
+        assert!(counts.contains_key(rare), "{rare} never happened");
+    }
+}

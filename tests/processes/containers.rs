@@ -1,0 +1,113 @@
+//! Nodes in containers: `quorate prepare` makes their files, and lets further nodes join.
+//!
+//! Each node has a directory of its own, as in the volume of its container. The commands are those
+//! of `scripts/deploy/kubernetes/quorate.yaml`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use quorate_tests::changes::{apply, is_done};
+use quorate_tests::judgement::BOUND;
+use quorate_tests::{Cluster, Process, http, quorate_command, run, wait_until};
+
+/// The directory with the node's files, which `quorate prepare` creates.
+fn files(cluster: &Cluster, node: u16) -> PathBuf {
+    cluster.dir().join(format!("volume-{node}/node"))
+}
+
+/// The init container of a pod.
+fn prepare(cluster: &Cluster, node: u16) -> Command {
+    let mut prepare = quorate_command();
+    prepare
+        .arg("prepare")
+        .arg(cluster.dir().join("secret"))
+        .arg(files(cluster, node))
+        .arg(format!("--name=node-{node}"))
+        .args(["--host=127.0.0.1", "--zone="]);
+    prepare
+}
+
+/// The container with the node.
+fn start(cluster: &mut Cluster, node: u16) {
+    let config = files(cluster, node).join(format!("node-{node}.toml"));
+    let mut server = quorate_command();
+    server.args(["server", "--config"]).arg(config);
+    cluster.start_node_as(node, &mut server);
+}
+
+/// The names of the nodes in the current layout.
+fn members(cluster: &Cluster) -> Vec<String> {
+    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]);
+    let plan = plan.json();
+    let nodes = plan["nodes"].as_array().expect("a list of nodes");
+    let names = nodes.iter().map(|node| node["name"].as_str());
+    names.map(|name| name.expect("a name").to_owned()).collect()
+}
+
+fn is_at_rest(cluster: &Cluster) -> bool {
+    let progress = cluster.cli(&["cluster", "progress", "-o", "json"]);
+    progress.code == Some(0) && progress.json()["stage"] == "done"
+}
+
+#[test]
+#[ignore = "slow"]
+fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
+    let mut cluster = Cluster::init_with_room(3, 2);
+    // What the Secret contains.
+    let (made, secret) = (cluster.dir().join("cluster"), cluster.dir().join("secret"));
+    fs::create_dir(&secret).expect("a directory");
+    for file in ["layout.json", "ca/ca.pem", "ca/ca.key", "ca/secret"] {
+        let name = file.rsplit('/').next().expect("a name");
+        fs::copy(made.join(file), secret.join(name)).expect("a copy");
+    }
+    for node in 1..=5 {
+        fs::create_dir(cluster.dir().join(format!("volume-{node}"))).expect("a directory");
+    }
+    for node in 1..=3 {
+        let _ = run(&mut prepare(&cluster, node)).expect(0);
+        start(&mut cluster, node);
+    }
+    cluster.await_all();
+    let url = cluster.url(1, "b", "key");
+    let _ = http().put(&url).send("value").expect("an answer");
+
+    // Two nodes join at the same time. The second one waits until the first one has its data.
+    let mut joining = vec![4, 5];
+    let mut commands = [4, 5].map(|node| {
+        let name = format!("prepare-{node}");
+        Process::start(&mut prepare(&cluster, node), cluster.dir(), &name)
+    });
+    while !joining.is_empty() {
+        let mut ended = None;
+        assert!(wait_until(BOUND, || {
+            let mut ends = |node: &u16| commands[usize::from(*node) - 4].status().is_some();
+            ended = joining.iter().position(&mut ends);
+            ended.is_some()
+        }));
+        start(&mut cluster, joining.remove(ended.expect("a position")));
+    }
+    cluster.await_all();
+    assert!(wait_until(BOUND, || is_at_rest(&cluster)));
+    let all = ["node-1", "node-2", "node-3", "node-4", "node-5"];
+    assert_eq!(members(&cluster), all);
+
+    // A container that starts again changes nothing, even if its node has left.
+    cluster.ok(&["cluster", "leave", "node-5"]);
+    let version = apply(&cluster);
+    assert!(wait_until(BOUND, || is_done(&cluster, version)));
+    cluster.kill_node(5);
+    let _ = run(&mut prepare(&cluster, 5)).expect(0);
+    assert_eq!(members(&cluster), all[..4]);
+
+    // With an empty volume, the node joins again.
+    fs::remove_dir_all(files(&cluster, 5)).expect("the files are removed");
+    let _ = run(&mut prepare(&cluster, 5)).expect(0);
+    start(&mut cluster, 5);
+    cluster.await_all();
+    assert!(wait_until(BOUND, || is_at_rest(&cluster)));
+    assert_eq!(members(&cluster), all);
+    let url = cluster.url(5, "b", "key") + "?r=all";
+    let found = http().get(&url).call().expect("an answer");
+    assert_eq!(found.into_body().read_to_string().expect("a text"), "value");
+}

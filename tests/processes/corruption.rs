@@ -1,0 +1,171 @@
+//! A node's files are damaged.
+//!
+//! - Blocks are corrupted on disk, as by bad sectors. The node never returns corrupt data, never
+//!   reports a corrupt key as absent, and repairs its records from the other replicas.
+//! - The data directory is deleted while the node runs. The node acknowledges nothing more.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_tests::{Cluster, http, short_intervals, wait_until};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use rustix::process::Signal;
+
+const KEYS: usize = 600;
+/// The default number of partitions of a cluster.
+const PARTITIONS: i64 = 256;
+/// Large enough that the records fill many blocks of 4 to 16 KiB.
+const VALUE_BYTES: usize = 2_000;
+/// The timeout for steps that take some seconds on an idle machine.
+const SOON: Duration = Duration::from_secs(120);
+const CLOSE_MAX: Duration = Duration::from_secs(30);
+
+/// Random text. It does not compress, because otherwise all records would fit in one block.
+fn value(number: usize) -> String {
+    let mut rng = ChaCha8Rng::seed_from_u64(number as u64);
+    let letters = (0..VALUE_BYTES).map(|_| char::from(rng.random_range(b'!'..=b'~')));
+    letters.collect()
+}
+
+/// All files below a directory.
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("a directory").flatten();
+    let below = entries.flat_map(|entry| match entry.path() {
+        path if path.is_dir() => files(&path),
+        path => vec![path],
+    });
+    below.collect()
+}
+
+/// Changes one byte in each 64 KiB of a file, except in the first and the last 64 KiB, which
+/// contain metadata. Returns the number of changed bytes.
+fn corrupt(path: &Path) -> usize {
+    let mut bytes = fs::read(path).expect("a file");
+    let last = bytes.len().saturating_sub(64 << 10);
+    let corrupted = (64 << 10..last).step_by(64 << 10);
+    let count = corrupted.clone().count();
+    for at in corrupted {
+        bytes[at] ^= 0x40;
+    }
+    fs::write(path, bytes).expect("written");
+    count
+}
+
+#[test]
+#[ignore = "slow"]
+fn corrupt_blocks_are_repaired_from_other_replicas() {
+    let mut cluster = Cluster::start_with(3, short_intervals);
+    let agent = http();
+    for number in 0..KEYS {
+        let url = cluster.url(1, "b", &format!("key-{number}?w=3"));
+        let answer = agent.put(&url).send(value(number)).expect("an answer");
+        assert_eq!(answer.status(), 204, "{url}");
+    }
+    let mut corrupted = 0;
+    // After the first restart, the data is in table files instead of the log. After the second one,
+    // the node finds the corrupted blocks.
+    for _ in 0..2 {
+        cluster.stop_node(2, CLOSE_MAX);
+        let data = cluster.data_dir(2);
+        let tables = files(&data).into_iter();
+        let tables = tables.filter(|path| path.extension().is_some_and(|e| e == "sst"));
+        corrupted = tables.map(|path| corrupt(&path)).sum();
+        eprintln!("{corrupted} blocks corrupted");
+        cluster.start_node_with(2, short_intervals);
+        cluster.await_all();
+    }
+
+    // A read from this replica alone returns the right value or an error. It never returns "not
+    // found" or another value.
+    let mut unanswered = 0;
+    for number in 0..KEYS {
+        let url = cluster.url(2, "b", &format!("key-{number}?r=1&sloppy=false"));
+        let mut answer = agent.get(&url).call().expect("an answer");
+        match answer.status().as_u16() {
+            200 => assert_eq!(
+                answer.body_mut().read_to_string().expect("a body"),
+                value(number)
+            ),
+            _ => unanswered += 1,
+        }
+        assert_ne!(answer.status(), 404, "{url}");
+    }
+    eprintln!("{unanswered} of {KEYS} keys without an answer at first");
+    let metric = |cluster: &Cluster, name| cluster.metric(2, name);
+    let scrub_status = |cluster: &Cluster| {
+        [
+            "quorate_partitions_scrubbed_total",
+            "quorate_corrupt_records_found_total",
+            "quorate_corrupt_records",
+        ]
+        .map(|name| metric(cluster, name))
+    };
+    // The scrub has read all partitions once.
+    let scrubbed = wait_until(SOON, || match scrub_status(&cluster) {
+        [scrubbed, found, left] => {
+            scrubbed >= Some(PARTITIONS) && found >= Some(corrupted as i64) && left == Some(0)
+        }
+    });
+    let scrub_status = scrub_status(&cluster);
+    assert!(scrubbed, "scrubbed, found and left: {scrub_status:?}");
+    eprintln!("scrubbed, found and left: {scrub_status:?}");
+
+    // Node 2 holds all values again, without help from the others.
+    for other in [1, 3] {
+        cluster.node(other).signal(Signal::STOP);
+    }
+    for number in 0..KEYS {
+        let url = cluster.url(2, "b", &format!("key-{number}?r=1&sloppy=false"));
+        let mut answer = agent.get(&url).call().expect("an answer");
+        assert_eq!(answer.status(), 200, "{url}");
+        assert_eq!(
+            answer.body_mut().read_to_string().expect("a body"),
+            value(number)
+        );
+    }
+    for other in [1, 3] {
+        cluster.node(other).signal(Signal::CONT);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_without_its_data_directory_acknowledges_nothing() {
+    let mut cluster = Cluster::start(3);
+    let agent = http();
+    let put = |cluster: &Cluster, key: &str| {
+        let url = cluster.url(1, "b", &format!("{key}?w=3&sloppy=false&timeout=1s"));
+        agent.put(&url).send(key).expect("an answer").status()
+    };
+    assert_eq!(put(&cluster, "before"), 204);
+    let data = cluster.data_dir(2);
+    // The running node may create a file while the directory is being emptied.
+    assert!(wait_until(SOON, || fs::remove_dir_all(&data).is_ok()));
+
+    let ready = format!("http://{}/readyz", cluster.address(2));
+    let why = || {
+        let answer = agent.get(&ready).call();
+        let text = answer.and_then(|mut answer| answer.body_mut().read_to_string());
+        text.unwrap_or_default()
+    };
+    let has_noticed = || why().contains("were deleted, moved or unmounted");
+    assert!(wait_until(SOON, has_noticed), "{}", why());
+    // Every put needs the acknowledgement of node 2.
+    assert_ne!(put(&cluster, "after"), 204);
+
+    cluster.node(2).signal(Signal::TERM);
+    let _ = cluster.node(2).ended(CLOSE_MAX);
+    cluster.start_node(2);
+    cluster.await_all();
+    let url = cluster.url(2, "b", "before?r=1&sloppy=false");
+    let is_back = || {
+        agent
+            .get(&url)
+            .call()
+            .is_ok_and(|answer| answer.status() == 200)
+    };
+    assert!(wait_until(SOON, is_back));
+    assert!(wait_until(SOON, || put(&cluster, "again") == 204));
+}

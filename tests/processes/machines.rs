@@ -1,0 +1,145 @@
+//! Machines with several nodes: one process runs all nodes of a machine, and its loss is one event.
+
+use std::collections::BTreeSet;
+use std::net::TcpListener;
+use std::time::Duration;
+
+use quorate_tests::{Cluster, http, quorate_command, wait_until};
+use serde_json::Value;
+
+const SOON: Duration = Duration::from_secs(60);
+
+/// Starts the process of a machine: nodes 1 and 2 are on the first, nodes 3 and 4 on the second.
+fn start_machine(cluster: &mut Cluster, machine: u16) {
+    let config = cluster.client_config();
+    let config = config.with_file_name(format!("machine-{machine}.toml"));
+    let mut server = quorate_command();
+    server.args(["server", "--config"]).arg(config);
+    cluster.start_node_as(2 * machine - 1, &mut server);
+}
+
+/// A broken disk or a mistake with files concerns one node. The others of its process go on, and
+/// start it when its files are in order again.
+#[test]
+#[ignore = "slow"]
+fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
+    let mut cluster = Cluster::init_as(4, 0, &["--nodes-per-machine", "2"]);
+    start_machine(&mut cluster, 1);
+    start_machine(&mut cluster, 2);
+    (1..=4).for_each(|node| cluster.await_node(node));
+    let url = cluster.url(2, "b", "k");
+    let put = http().put(format!("{url}?w=all")).send("value");
+    assert_eq!(put.expect("an answer").status(), 204);
+    cluster.kill_node(1);
+
+    let data = cluster.data_dir(2);
+    std::fs::write(data.join("db/CURRENT"), "garbage").expect("a writable file");
+    start_machine(&mut cluster, 1);
+    cluster.await_node(1);
+    let failed = |cluster: &Cluster| cluster.metric(1, "quorate_failed_neighbours");
+    let is_named = || {
+        let parts = [
+            "node-2 cannot run",
+            "node-2/data is corrupt",
+            "tries to start it again",
+        ];
+        let is_it = |concern: &String| parts.iter().all(|part| concern.contains(part));
+        concerns(&cluster).iter().any(is_it)
+    };
+    assert!(wait_until(SOON, is_named), "{:?}", concerns(&cluster));
+    assert!(wait_until(SOON, || failed(&cluster) == Some(1)));
+
+    // Even if its port is in use when the node tries again, the others go on.
+    let port = TcpListener::bind(cluster.address(2)).expect("the node does not run");
+    std::fs::rename(&data, data.with_extension("corrupt")).expect("moved away");
+    let is_in_use = |concern: &String| concern.contains("in use");
+    assert!(wait_until(SOON, || concerns(&cluster)
+        .iter()
+        .any(is_in_use)));
+    drop(port);
+    cluster.await_node(2);
+    let get = || http().get(format!("{url}?r=1&sloppy=false")).call();
+    assert!(wait_until(SOON, || get().is_ok_and(|reply| reply.status() == 200)));
+    assert!(wait_until(SOON, || concerns(&cluster).is_empty()));
+    assert!(wait_until(SOON, || failed(&cluster) == Some(0)));
+    assert_eq!(
+        cluster.node(1).status(),
+        None,
+        "it is still the same process"
+    );
+}
+
+/// The problems that `quorate status` shows.
+fn concerns(cluster: &Cluster) -> Vec<String> {
+    let status = cluster.ok(&["status", "-o", "json"]).json();
+    serde_json::from_value(status["concerns"].clone()).expect("a list of texts")
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
+    let mut cluster = Cluster::init_as(6, 0, &["--nodes-per-machine", "2"]);
+    let layout = cluster.client_config().with_file_name("layout.json");
+    let layout = std::fs::read_to_string(layout).expect("the layout");
+    let layout: Value = serde_json::from_str(&layout).expect("valid JSON");
+    for replicas in layout["replica_lists"]["local"]
+        .as_array()
+        .expect("partitions")
+    {
+        let nodes = layout["nodes"].as_array().expect("nodes").iter();
+        let replicas = replicas.as_array().expect("a list of ids");
+        let machines = nodes.filter(|node| replicas.contains(&node["id"]));
+        let machines: BTreeSet<String> = machines.map(|n| n["machine"].to_string()).collect();
+        assert_eq!(machines.len(), 3, "{replicas:?}");
+    }
+
+    for machine in 1..=3 {
+        start_machine(&mut cluster, machine);
+    }
+    (1..=6).for_each(|node| cluster.await_node(node));
+    assert_eq!(concerns(&cluster), Vec::<String>::new());
+    let agent = http();
+    let put = |node: u16, key: &str| {
+        let url = cluster.url(node, "b", key);
+        agent.put(&url).send("value").expect("an answer").status()
+    };
+    for number in 0..60 {
+        assert_eq!(put(number % 6 + 1, &format!("before-{number}")), 204);
+    }
+
+    // The zone is that of the machine, so all of its nodes move.
+    let staged = cluster.cli(&["cluster", "place", "node-2", "--zone", "rack"]);
+    let staged = staged.expect(0);
+    assert_eq!(
+        staged.text(),
+        "Staged: machine-1 (2 nodes) gets zone rack.\n"
+    );
+    cluster.ok(&["cluster", "revert"]);
+
+    cluster.kill_node(3);
+    let put = |node: u16, key: &str| {
+        let url = cluster.url(node, "b", key);
+        agent.put(&url).send("value").expect("an answer").status()
+    };
+    let get = |node: u16, key: &str| {
+        let url = cluster.url(node, "b", key);
+        agent.get(&url).call().expect("an answer").status()
+    };
+    for number in 0..60 {
+        let node = [1, 2, 5, 6][number % 4];
+        assert_eq!(get(node, &format!("before-{number}")), 200);
+        assert_eq!(put(node, &format!("after-{number}")), 204);
+    }
+    let is_one_problem = || matches!(&concerns(&cluster)[..], [one] if one.contains("machine-2"));
+    assert!(
+        wait_until(Duration::from_secs(20), is_one_problem),
+        "{:?}",
+        concerns(&cluster)
+    );
+
+    start_machine(&mut cluster, 2);
+    (3..=4).for_each(|node| cluster.await_node(node));
+    let is_well = || concerns(&cluster).is_empty();
+    assert!(wait_until(Duration::from_secs(20), is_well));
+    cluster.node(1).stop(Duration::from_secs(20));
+}

@@ -1,0 +1,64 @@
+//! Tests that start real processes. Each module starts clusters of its own.
+//!
+//! They are one program, because most of them wait for their nodes most of the time. So tests of
+//! different modules run at the same time. It is a test target of `quorate-cli`, so cargo always
+//! builds the binary first.
+//!
+//! Plain `cargo test` runs a few tests per feature. Mark a test `#[ignore]` if it is slow, asserts
+//! latency, or needs Linux or other programs: `scripts/test --long` then runs it.
+
+mod access;
+mod alone;
+mod backups;
+mod bench;
+mod certificates;
+mod commands;
+mod common;
+mod containers;
+mod contention;
+mod corruption;
+mod counting;
+mod crdt;
+mod dev;
+mod disaster;
+mod distance;
+mod exclusive;
+mod faults;
+mod followers;
+mod fsync;
+mod gateway;
+mod gossip;
+mod hanging_syncs;
+mod idle_peers;
+mod linearizable;
+mod locks;
+mod machine_changes;
+mod machines;
+mod membership;
+mod operations;
+mod partitions;
+mod redis;
+mod redis_channels;
+mod redis_copies;
+mod redis_hash_tags;
+mod redis_hostile;
+mod redis_keys;
+mod redis_limits;
+mod redis_operators;
+mod redis_scripts;
+mod region_status;
+mod regions;
+mod release_gate;
+mod releases;
+mod reopening;
+mod repair;
+mod replication;
+mod restarts;
+mod retirement;
+mod slow_reads;
+mod small_disk;
+mod timeouts;
+mod transfer;
+mod ttl;
+mod updates;
+mod watches;

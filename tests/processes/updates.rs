@@ -1,0 +1,217 @@
+//! A rolling update of a cluster: to the new version, back, and again, while clients work. Then the
+//! level of the cluster rises, and the old version refuses the data.
+//!
+//! The new version is this build with a next level that exists only in tests. The old version is
+//! this build as it is, or the release that `TEST_QUORATE_OLD_BINARY` names.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use quorate_tests::clients::{BUCKET, Client, Quorums, Recorder};
+use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
+use quorate_tests::release::{NEXT_LEVEL, contents};
+use quorate_tests::{Cluster, quorate, run, wait_until};
+use serde_json::json;
+
+use crate::followers::{Follower, connect, read_strictly};
+
+const NODES: u16 = 3;
+const CLIENTS: usize = 4;
+/// The pause of a client between two operations.
+const THINK: Duration = Duration::from_millis(20);
+/// How long a node may take to end after SIGTERM.
+const END_MAX: Duration = Duration::from_secs(30);
+
+/// The watchers follow some keys of the first client.
+const WATCHED: &str = "0-1";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Version {
+    Old,
+    New,
+}
+
+fn old_binary() -> Command {
+    let release = std::env::var_os("TEST_QUORATE_OLD_BINARY").map(PathBuf::from);
+    Command::new(release.as_deref().unwrap_or(quorate()))
+}
+
+/// The command that runs a node with this version.
+fn server(cluster: &Cluster, number: u16, version: Version) -> Command {
+    let mut new = cluster.server(number);
+    match version {
+        Version::Old => {
+            let mut old = old_binary();
+            old.args(new.get_args());
+            old
+        }
+        Version::New => {
+            new.env(NEXT_LEVEL, "1");
+            new
+        }
+    }
+}
+
+/// Restarts a node with another version, as the guide says. `restarting` tells the clients not to
+/// use this node meanwhile.
+fn install(cluster: &mut Cluster, number: u16, version: Version, restarting: &AtomicUsize) {
+    restarting.store(usize::from(number), Ordering::SeqCst);
+    // Requests that began before this are answered by then.
+    thread::sleep(Duration::from_millis(300));
+    cluster.stop_node(number, END_MAX);
+    let mut command = server(cluster, number, version);
+    cluster.start_node_as(number, &mut command);
+    cluster.await_all();
+    let is_well = || cluster.cli(&["status", "--check"]).code == Some(0);
+    assert!(wait_until(BOUND, is_well), "{:?}", cluster.cli(&["status"]));
+    restarting.store(0, Ordering::SeqCst);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_cluster_is_updated_node_by_node_and_back() {
+    let mut cluster = Cluster::init_by(old_binary(), NODES, 1, &[]);
+    for number in 1..=NODES {
+        let mut command = server(&cluster, number, Version::Old);
+        cluster.start_node_as(number, &mut command);
+    }
+    cluster.await_all();
+
+    // A watch lasts through the update.
+    let (runtime, watcher) = connect(cluster.client_config());
+    let follower = Follower::of_watch(&runtime, || watcher.bucket(BUCKET).watch_prefix(WATCHED));
+    follower.expect(&json!({}));
+
+    let recorder = Recorder::default();
+    let _save = SaveOnPanic {
+        logs: cluster.dir().to_owned(),
+        to: Path::new(env!("CARGO_TARGET_TMPDIR")).join("updates"),
+        recorder: &recorder,
+    };
+    let clients =
+        (0..CLIENTS).map(|process| Client::with_long_timeout(&cluster, NODES, process, &recorder));
+    let clients: Vec<Client<'_>> = clients.collect();
+    let mut last = Client::with_long_timeout(&cluster, NODES, CLIENTS, &recorder);
+    let (ended, restarting) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let majority = Quorums {
+        all: (2, 2),
+        primaries: (0, 0),
+        sloppy: true,
+    };
+    let mut keys = Vec::new();
+    thread::scope(|scope| {
+        let stop_clients = StopOnDrop(&ended);
+        let mut running = Vec::new();
+        for (process, mut client) in clients.into_iter().enumerate() {
+            let (ended, restarting) = (&ended, &restarting);
+            running.push(scope.spawn(move || {
+                let mut keys = Vec::new();
+                while !ended.load(Ordering::Relaxed) {
+                    let number = keys.len();
+                    let nodes = 1..=usize::from(NODES);
+                    let away = restarting.load(Ordering::SeqCst);
+                    let up: Vec<usize> = nodes.filter(|node| *node != away).collect();
+                    let key = format!("{process}-{number}");
+                    let put = client.create(up[number % up.len()], &key, majority);
+                    assert!(
+                        put.is_some(),
+                        "the put of {key} failed, without node {away}"
+                    );
+                    let read = client.read(up[(number + 1) % up.len()], &key, majority);
+                    assert_eq!(read, put.map(|id| vec![id]), "{key}, without node {away}");
+                    keys.push(key);
+                    thread::sleep(THINK);
+                }
+                keys
+            }));
+        }
+
+        for version in [Version::New, Version::Old] {
+            for number in 1..=NODES {
+                install(&mut cluster, number, version, &restarting);
+            }
+        }
+        install(&mut cluster, 1, Version::New, &restarting);
+        let early = cluster.cli(&["cluster", "upgrade"]).expect(1);
+        assert!(
+            early.stderr.contains("an earlier version still runs on"),
+            "{early:?}"
+        );
+        for number in 2..=NODES {
+            install(&mut cluster, number, Version::New, &restarting);
+        }
+        let create = ["bucket", "create", "redis-0", "--kind", "redis"];
+        let early = cluster.cli(&create).expect(1);
+        assert!(
+            early.stderr.contains("quorate cluster upgrade"),
+            "{early:?}"
+        );
+        let status = cluster.ok(&["status"]);
+        assert!(
+            status.text().contains("`quorate cluster upgrade`"),
+            "{status:?}"
+        );
+        cluster.ok(&["cluster", "upgrade"]);
+        let status = cluster.ok(&["status"]);
+        assert!(!status.text().contains("upgrade"), "{status:?}");
+        cluster.ok(&create);
+        drop(stop_clients);
+        for client in running {
+            keys.extend(client.join().expect("no request fails"));
+        }
+    });
+
+    let mut found = None;
+    assert!(wait_until(BOUND, || {
+        found = read_strictly(&cluster, BUCKET, WATCHED);
+        found.is_some()
+    }));
+    assert!(found.as_ref().is_some_and(|found| !found.is_empty()));
+    follower.expect(&json!(found));
+    drop(runtime);
+
+    // The old version cannot read this data, and changes nothing.
+    cluster.stop_node(1, END_MAX);
+    let data = cluster.data_dir(1);
+    let before = contents(&data);
+    let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
+    assert!(refused.stderr.contains("install version"), "{refused:?}");
+    assert!(contents(&data) == before, "the data directory has changed");
+
+    // On an empty directory, it hears that it is too old, and gets nothing else.
+    let aside = data.with_file_name("aside");
+    fs::rename(&data, &aside).expect("a directory that can be moved");
+    let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
+    let advice = "install the version of the other nodes";
+    assert!(refused.stderr.contains(advice), "{refused:?}");
+    let has_bucket = |file: &Vec<u8>| file.windows(7).any(|bytes| bytes == b"redis-0");
+    assert!(!contents(&data).values().any(has_bucket));
+    fs::remove_dir_all(&data).expect("a directory that can be removed");
+    fs::rename(&aside, &data).expect("a directory that can be moved");
+    let mut command = server(&cluster, 1, Version::New);
+    cluster.start_node_as(1, &mut command);
+    cluster.await_all();
+
+    // A new node of the old version has no data yet. It hears from the others that it is too old.
+    let _ = cluster.admit_as(NODES + 1, &[]);
+    let mut command = server(&cluster, NODES + 1, Version::Old);
+    cluster.start_node_as(NODES + 1, &mut command);
+    let ended = cluster.node(NODES + 1).ended(END_MAX);
+    let log = cluster.node(NODES + 1).log();
+    assert_eq!(ended.code(), Some(1), "{log}");
+    assert!(
+        log.contains("install the version of the other nodes"),
+        "{log}"
+    );
+    cluster.forget_node(NODES + 1);
+
+    let sample: Vec<String> = keys.into_iter().step_by(10).collect();
+    let shown = at_rest(&mut last, &[1, 2, 3], &sample);
+    let history = recorder.history().into_iter();
+    let history: Vec<_> = history.filter(|op| shown.contains_key(&op.key)).collect();
+    assert_eq!(judge(&history, &shown), Vec::<String>::new());
+}
