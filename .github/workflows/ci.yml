@@ -47,8 +47,25 @@ jobs:
       - uses: ./.github/actions/prepare
       - run: sudo apt-get install --yes debian-archive-keyring
       - run: .ci/run --all
-        env:
-          FIRST_SEED: ${{ github.run_id }}000
+      - if: ${{ !cancelled() }}
+        run: scripts/fresh-seeds 30
+
+  other-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        # aarch64-apple-darwin and aarch64-unknown-linux-gnu
+        os: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 90
+    env:
+      CCACHE_DIR: /tmp/ccache
+    steps:
+      - uses: actions/checkout@v5
+      - if: runner.os == 'macOS'
+        run: brew install ccache
+      - run: scripts/quickstart --check
+      - run: scripts/test
 
   deny:
     runs-on: ubuntu-24.04
@@ -61,7 +78,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/prepare
-      - run: cargo doc --no-deps --locked
+      - run: cargo doc --workspace --no-deps --locked
         env:
           RUSTDOCFLAGS: -D warnings
 
@@ -73,4 +90,4 @@ jobs:
         with:
           # `rust-version` in Cargo.toml.
           rust: "1.89"
-      - run: cargo check --all-targets --locked
+      - run: cargo check --workspace --all-targets --locked

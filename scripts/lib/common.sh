@@ -1,11 +1,10 @@
 # shellcheck shell=bash
 # Functions for the other scripts: messages, and the installation of build dependencies. Source this
 # file, do not run it. It needs `set -euo pipefail`, and changes to the root of the repository.
+# What the quickstart and the fast tests call must work with the bash 3.2 and BSD tools of macOS.
 
 # The oldest Rust that builds the workspace. Keep it equal to `rust-version` in Cargo.toml.
 readonly rust_minor_min=89
-# The CPU time of a release build without caches.
-readonly build_cpu_minutes=28
 
 # Relative paths in the caller's arguments are relative to this folder.
 readonly caller_dir=$PWD
@@ -15,8 +14,8 @@ case $binary in '' | /*) ;; *) binary=$caller_dir/$binary ;; esac
 unset QUORATE_BINARY
 
 cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit 1
-# Without this option, `set -e` has no effect inside $(...), and a failed build would go unnoticed.
-shopt -s inherit_errexit
+# Makes `set -e` apply inside $(...). Bash 3.2 lacks the option.
+shopt -s inherit_errexit 2>/dev/null || true
 
 # Messages go to standard error: a heading, a detail, and an error that ends the script. Only
 # results go to standard output.
@@ -56,80 +55,70 @@ need_rust() {
     fi
 }
 
-# Whether bindgen will find libclang and the compiler's own headers. It needs libclang.so, not
-# libclang-cpp.so, and also clang's stddef.h.
+# Whether bindgen will find libclang and clang's own headers. On macOS, they come with the compiler.
 has_libclang() {
-    [ -z "${LIBCLANG_PATH:-}" ] || return 0
-    local found dir lib=false
-    for dir in /usr/lib/llvm-*/lib /usr/lib/*-linux-gnu /usr/lib /usr/lib64 /usr/local/lib; do
-        for found in "$dir"/libclang.so* "$dir"/libclang-[0-9]*.so*; do
-            [ ! -e "$found" ] || lib=true
-        done
-    done
-    $lib || return 1
-    for found in /usr/lib/llvm-*/lib/clang/*/include/stddef.h /usr/lib/clang/*/include/stddef.h \
-        /usr/lib64/clang/*/include/stddef.h /usr/local/lib/clang/*/include/stddef.h; do
-        [ ! -e "$found" ] || return 0
-    done
-    return 1
+    if [ -n "${LIBCLANG_PATH:-}" ] || [ "$(uname)" = Darwin ]; then return 0; fi
+    any_exists /usr/{lib,lib64,local/lib,lib/llvm-*/lib,lib/*-linux-gnu}/libclang{,-[0-9]*}.so* &&
+        any_exists /usr/{lib,lib64,local/lib,lib/llvm-*/lib}/clang/*/include/stddef.h
 }
 
-# Installs the missing packages that RocksDB's build needs, and those in the arguments.
+any_exists() { [ -n "$(ls -d "$@" 2>/dev/null)" ]; }
+
+# Whether this script can install packages itself.
+can_use_apt() {
+    has apt-get && { as_root_without_password || { has sudo && [ -t 0 ]; }; }
+}
+
+as_root_without_password() { [ "$(id -u)" -eq 0 ] || sudo -kn true 2>/dev/null; }
+
+# Installs the missing build dependencies, and the packages in the arguments.
 # shellcheck disable=SC2120
 need_packages() {
-    local missing=("$@")
-    command -v g++ >/dev/null 2>&1 || missing+=(g++)
-    command -v clang++ >/dev/null 2>&1 || missing+=(clang)
-    command -v ccache >/dev/null 2>&1 || missing+=(ccache)
-    has_libclang || missing+=(libclang-dev)
-    install_packages "${missing[@]}"
+    c++ --version &>/dev/null || set -- "$@" g++
+    has_libclang || set -- "$@" libclang-dev
+    if can_use_apt; then
+        has clang++ || set -- "$@" clang
+        has ccache || set -- "$@" ccache
+    elif ! has ccache; then
+        note "Without ccache, each cargo profile compiles RocksDB again. Install it with:"
+        note "$(install_command ccache)"
+    fi
+    install_packages "$@"
 }
 
 # Installs the tools that are missing, from packages with the same names.
 need_tools() {
-    local tool missing=()
-    for tool in "$@"; do
-        command -v "$tool" >/dev/null 2>&1 || missing+=("$tool")
-    done
-    install_packages "${missing[@]}"
+    local tool
+    for tool; do has "$tool" || install_packages "$tool"; done
 }
 
-# Installs packages. If apt does not exist or may not be used, it prints the command to type instead.
+# Prints the command that installs these Debian packages, or their equivalents, on this system.
+install_command() {
+    if has apt-get; then
+        echo "sudo apt-get update && sudo apt-get install $*"
+    elif has dnf; then
+        echo "sudo dnf install $*" | sed 's/g++/gcc-c++/; s/libclang-dev/clang-devel/; s/-venv//
+            s/redis-tools/redis/; s/default-jre/java/; s/shellcheck/ShellCheck/'
+    elif [ "$(uname)" = Darwin ] && [ "$*" = g++ ]; then
+        echo "xcode-select --install"
+    elif has brew || [ "$(uname)" = Darwin ]; then
+        echo "brew install $*" | sed 's/g++/gcc/; s/libclang-dev/llvm/'
+    else
+        echo "your package manager (Debian's package names: $*)"
+    fi
+}
+
+# Installs Debian packages with apt, or fails with the command that the user has to run.
 install_packages() {
     [ $# -gt 0 ] || return 0
-    local missing=("$@")
-    local may_install=true
-    if ! command -v apt-get >/dev/null 2>&1; then
-        may_install=false
-    elif [ "$(id -u)" -ne 0 ]; then
-        if ! command -v sudo >/dev/null 2>&1 || { [ ! -t 0 ] && ! sudo -n true 2>/dev/null; }; then
-            may_install=false
-        fi
-    fi
-    if ! $may_install; then
-        case ${missing[*]} in
-        ccache | clang | 'clang ccache')
-            note "Not installed: ${missing[*]}. RocksDB compiles more slowly without clang."
-            note "Without ccache, it is compiled again for every clone and profile."
-            return 0
-            ;;
-        esac
-    fi
-    if ! command -v apt-get >/dev/null 2>&1; then
-        die "these packages, as Debian names them, are missing: ${missing[*]}" \
-            "Install them with this system's package manager, and run this script again."
-    fi
-    if ! $may_install; then
-        die "packages are missing, and only root can install them. Type:" \
-            "apt-get update && apt-get install -y ${missing[*]}"
-    fi
-    say "Installing ${missing[*]}"
+    can_use_apt || die "required packages are missing. Install them with:" "$(install_command "$@")"
+    say "Installing $*"
     local log
     log=$(mktemp)
     if ! { as_root apt-get update &&
         as_root env DEBIAN_FRONTEND=noninteractive \
             apt-get -o DPkg::Lock::Timeout=600 install -y --no-install-recommends \
-            "${missing[@]}"; } </dev/null 2>&1 |
+            "$@"; } </dev/null 2>&1 |
         tee "$log" | sed -u -n 's/^\(Get:[^ ]*\|Setting up\) .*/    &/p' | cut -c 1-100 >&2; then
         tail -n 30 "$log" >&2
         rm -f "$log"
@@ -205,48 +194,38 @@ target_dir() {
     cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/'
 }
 
-# Prints every 15 seconds how much of RocksDB is compiled, because cargo does not. Runs until it is
-# killed.
-show_rocksdb_progress() {
-    local out=$1/build began=$2 sources all compiled left started=
-    while sleep 15; do
-        # On a new machine, cargo downloads the sources first.
-        # shellcheck disable=SC2012  # cargo's folders have plain names
-        sources=$(ls -t \
-            "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/librocksdb-sys-*/rocksdb_lib_sources.txt \
-            2>/dev/null | head -n 1) || continue
-        all=$(($(wc -l <"$sources") / $(sed -n 's/^files_per_unit=//p' scripts/cxx) + 1))
-        # The unity build leaves all objects empty but one for each unit.
-        compiled=$(find "$out" -path '*/librocksdb-sys-*' -name '*.o' -size +100k -newer "$began" \
-            2>/dev/null | wc -l) || continue
-        [ "$compiled" -gt 0 ] && [ "$compiled" -lt "$all" ] || continue
-        started=${started:-$((SECONDS - 45))}
-        left=$(((SECONDS - started) * (all - compiled) / compiled / 60 + 1))
-        note "RocksDB: $compiled of $all parts, about $left minutes left. Quorate follows."
+# Prints the elapsed time and RocksDB's progress, which cargo does not show, until it is killed. It
+# gives no estimate, because the parts differ in size and share the CPUs with other crates.
+show_build_progress() {
+    local start=$SECONDS parts
+    while sleep 60 &>/dev/null && kill -0 $$ 2>/dev/null; do
+        # The unity build of scripts/cxx leaves all objects empty but one per part.
+        parts=$(find "$1"/build/librocksdb-sys-* -name '*.o' -size +100k -newer "$1/.started" \
+            2>/dev/null | grep -c .) || parts=
+        note "$(((SECONDS - start) / 60)) min elapsed${parts:+; RocksDB: $parts of 12 parts compiled}"
     done
 }
 
-# Builds the release binary and prints its path. With `-p PACKAGE`, it builds that package too.
+# Builds the release binary and prints its path. Arguments go to cargo.
 build_release() {
-    local target began progress code=0
-    target=$(target_dir) || return 1
-    if [ ! -x "$target/release/quorate" ]; then
-        # The largest crates wait for each other, however many cores there are.
-        local minutes=$((build_cpu_minutes / $(nproc) + 1))
-        note "The first build compiles about 300 crates, RocksDB, and then Quorate itself."
-        note "Expect about $((minutes > 6 ? minutes : 6)) minutes on these $(nproc) cores."
-        note "RocksDB is a third of that. Later builds get it from ccache."
+    local dir progress code=0
+    dir=$(target_dir)/release || return 1
+    if [ ! -x "$dir/quorate" ]; then
+        note "The first build compiles about 300 crates and RocksDB, and then Quorate itself."
+        note "It takes 15 to 25 minutes on two cores; this machine has $(getconf _NPROCESSORS_ONLN)."
     fi
-    began=$(mktemp)
+    mkdir -p "$dir" && touch "$dir/.started"
     # The progress must not hold standard output open, because the caller reads it to its end.
-    show_rocksdb_progress "$target/release" "$began" >&2 &
+    show_build_progress "$dir" >&2 &
     progress=$!
     cargo build --release --locked -p quorate-cli "$@" >&2 || code=1
     { kill "$progress" && wait "$progress"; } 2>/dev/null || true
-    rm -f "$began"
-    [ $code -eq 0 ] || return 1
-    printf '%s\n' "$target/release/quorate"
+    [ $code -eq 0 ] && printf '%s\n' "$dir/quorate"
 }
+
+# Builds the binaries with optimisation and runtime checks. Selecting tests too enables the same
+# features as in `cargo test`, so that no crate is compiled twice.
+build_checked() { cargo build --locked --profile checked --bins --test seeds; }
 
 # Prints the path of the binary in QUORATE_BINARY. If that is not set, builds the release binary
 # with these arguments for cargo.
@@ -263,33 +242,31 @@ find_or_build() {
     fi
 }
 
-# Whether a port is free on this machine, for TCP and UDP. Reads the kernel's tables, so that no
-# tool is needed.
-port_is_free() {
-    local hex tables=()
-    local table
-    hex=$(printf '%04X' "$1")
-    for table in /proc/net/tcp /proc/net/tcp6 /proc/net/udp /proc/net/udp6; do
-        [ -r "$table" ] && tables+=("$table")
+# Whether nothing listens on this TCP port. A node uses the same port number for UDP.
+port_is_free() { ! (: <"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
+
+# Reserves a port until this script exits. Fails if another running script has claimed it too.
+reserve_port() {
+    local dir=/tmp/quorate-ports-$UID claim
+    mkdir -p "$dir" && touch "$dir/$1.$$" || return 1
+    for claim in "$dir/$1".*; do
+        [ "${claim##*.}" != $$ ] || continue
+        ! kill -0 "${claim##*.}" 2>/dev/null || return 1
+        rm -f "$claim"
     done
-    # Only a listening TCP socket (state 0A) occupies a port. A UDP socket has state 07.
-    ! awk -v port=":$hex" '
-        index($2, port) == length($2) - 4 && ($4 == "0A" || $4 == "07") { found = 1 }
-        END { exit !found }' "${tables[@]}"
 }
 
-# The first base port from 7400 on such that the ports base+1 to base+COUNT are free. The kernel's
-# ephemeral ports begin at 32768.
+# Reserves the ports BASE+1 to BASE+COUNT, and prints BASE. Other tests use ports from 9800.
 free_base_port() {
     local count=$1 base port
-    for ((base = 7400; base < 32000; base += 10)); do
+    for ((base = 7400; base + count < 9800; base += 10)); do
         for ((port = base + 1; port <= base + count; port++)); do
-            port_is_free "$port" || continue 2
+            port_is_free "$port" && reserve_port "$port" || continue 2
         done
         printf '%s\n' "$base"
         return 0
     done
-    die "no $count free ports in a row between 7400 and 32000."
+    die "no $count consecutive free ports between 7400 and 9800."
 }
 
 # Stops the processes in the caller's array `pids`, with SIGKILL after ten seconds.

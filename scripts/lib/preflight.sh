@@ -16,15 +16,16 @@ skip() {
 }
 
 find_obstacles() {
-    if will_run package-scripts install kubernetes &&
-        ! as_root unshare --mount true 2>/dev/null; then
+    # Steps have no terminal, so sudo cannot ask for a password.
+    as_root_without_password || skip "needs root, or sudo without a password" as-root
+    as_root_without_password && as_root unshare --mount true 2>/dev/null ||
         skip "needs root with CAP_SYS_ADMIN" package-scripts install kubernetes
-    fi
     unshare --map-root-user --mount true 2>/dev/null ||
-        skip "needs user namespaces" processes/small_disk package install clients kubernetes
+        skip "needs user namespaces" small-disk package install clients kubernetes
+    grep -qs ' lo$' /proc/net/if_inet6 || skip "needs IPv6" ipv6
     # Debian 12 has no packages of these programs.
     has micromamba ||
-        skip "needs micromamba for its installation" lint/actionlint redis/valkey kubernetes
+        skip "needs micromamba for its installation" lint/actionlint redis/valkey cross kubernetes
     if [ -z "$(last_release)" ] && compgen -G 'tests/releases/[0-9]*' >/dev/null &&
         [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
         skip "needs the whole history of git" update compatibility
@@ -37,7 +38,7 @@ find_obstacles() {
 # A new installation of Python or Node.js may be too old as well, so this comes after it.
 check_versions() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        skip "needs Python 3.11 or newer" redis-py redis http-api
+        skip "needs Python 3.11 or newer" redis http-api
     node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null ||
         skip "needs Node.js 18 or newer" redis http-api console
 }
@@ -69,33 +70,19 @@ install_missing() {
     fi
 }
 
-# announce STEP FOLDER TOOLS: names the tools that a step will install into target/FOLDER.
-announce() {
-    if will_run "$1" && [ ! -e "$target/$2" ]; then note "$1 will install $3 into target/$2."; fi
+install_nextest() {
+    PATH=$PATH:$target/nextest/bin:$target/tools/bin
+    if has cargo-nextest; then
+        return
+    elif has micromamba; then
+        install_programs "$target/nextest" cargo-nextest=0.9.132
+    else
+        install_cargo_tool cargo-nextest 0.9.132
+    fi
 }
 
-preflight() {
-    say "Checking this machine"
-    find_obstacles
-    announce lint ruff "Ruff"
-    announce deploy check-deploy "two schema validators"
-    announce processes tmp/object-storage "moto, an S3 server,"
-    announce redis-py redis "Redis clients for Python, and frameworks that use them,"
-    announce redis redis/node "Redis clients for Node.js"
-    announce http-api http-api "Schemathesis and three client generators"
-    announce console console-tests "TypeScript and Playwright"
-    has promtool || announce alerts monitoring "promtool"
-    has nginx /usr/sbin/nginx || announce nginx nginx "nginx"
-    if has micromamba; then
-        announce site mdbook "mdBook"
-    else
-        announce site tools/bin/mdbook "mdBook, compiled from source,"
-    fi
-    announce compatibility tools "cargo-semver-checks"
-    announce package tools "cargo-about and cargo-cyclonedx"
-    announce kubernetes kubernetes "Kubernetes, etcd and CoreDNS"
-    if will_run install; then note "install needs QEMU, mmdebstrap and Podman from apt."; fi
-    if will_run kubernetes; then note "kubernetes needs containerd and network tools from apt."; fi
-    install_missing
-    check_versions
-}
+say "Checking this machine"
+find_obstacles
+install_missing
+install_nextest
+check_versions
