@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154
+# shellcheck shell=bash disable=SC2034,SC2154
 # Runs the `steps` that scripts/test has selected, and records their results per source tree.
 
 # Prints git's hash of the working tree, including uncommitted and untracked files.

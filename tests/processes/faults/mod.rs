@@ -17,7 +17,7 @@
 //!
 //! ```text
 //! QUORATE_FAULTS_SECONDS=600 QUORATE_FAULTS_SEED=7 cargo test --profile checked \
-//!     --test processes faults -- --nocapture
+//!     --test processes no_fault_loses -- --ignored --nocapture
 //! ```
 
 pub(crate) mod guarantees;
