@@ -137,7 +137,8 @@ install_programs() {
         die "micromamba is not installed." "Install it, and run this script again."
     say "Installing $*"
     rm -rf "$dir"
-    micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$@" >&2
+    micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$@" >&2 ||
+        die "micromamba could not install $*."
     printf '%s\n' "$*" >"$dir/installed"
 }
 
