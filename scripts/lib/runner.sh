@@ -9,11 +9,13 @@ source_tree() (
     git read-tree HEAD && git add --all && git write-tree
 )
 
-tree=$(source_tree)
+tree=$(source_tree) || die "these steps need a git clone."
 target=$(target_dir)
 # Each attempt appends a line to $results/STEP: result, seconds, and log file.
 results=$target/test-results/${tree:0:12}
 mkdir -p "$results"
+exec 9>"$target/test-results/lock"
+flock --nonblock 9 || die "another scripts/test is using $target." "Wait until it ends."
 # The reason for each STEP or STEP/PART that cannot run on this machine.
 declare -A skipped=()
 
@@ -29,10 +31,10 @@ will_run() {
     return 1
 }
 
-# Stops the background jobs when this shell exits. `timeout` passes the signal to its whole step.
+# Stops the background jobs and the running step (in `pids`) when this shell exits.
 stop_jobs_on_exit() {
-    trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT
-    trap 'exit 130' HUP INT TERM
+    trap 'kill $(jobs -p) 2>/dev/null || true; stop_all; wait' EXIT
+    trap 'trap "" HUP INT TERM; exit 130' HUP INT TERM
 }
 stop_jobs_on_exit
 
@@ -43,19 +45,18 @@ run() {
     local step log start result step_pid tail_pid
     for step; do
         will_run "$step" || continue
-        [ "$(source_tree)" = "$tree" ] || return 0
+        [ "$(source_tree)" = "$tree" ] || { note "The source tree has changed."; return; }
         say "$step"
         log=$(mktemp "$results/$step.XXXX.log") start=$SECONDS result=passed
         record "$step" INTERRUPTED 0 "$log"
         [[ " ${!skipped[*]}" != *" $step/"* ]] || result=partly-skipped
-        timeout "${STEP_TIMEOUT:-60m}" scripts/lib/step "$step" "$results" </dev/null &>"$log" &
-        step_pid=$!
+        timeout --kill-after 30 "${STEP_TIMEOUT:-60m}" scripts/lib/step "$step" "$results" \
+            </dev/null &>"$log" 9>&- &
+        step_pid=$! pids=("-$!") # `timeout` gives the step its own process group.
         tail --follow --lines +1 --sleep-interval 0.02 --pid $step_pid "$log" &
         tail_pid=$!
         wait $step_pid || case $? in 124) result=TIMEOUT ;; *) result=FAILED ;; esac
         wait $tail_pid
-        # Stop what is left in the step's process group.
-        pids=("-$step_pid")
         stop_all
         [[ $result != p* || $(source_tree) == "$tree" ]] || result=SOURCE-CHANGED
         record "$step" $result $((SECONDS - start)) "$log"
@@ -70,8 +71,8 @@ run_in_background() { (stop_jobs_on_exit; run "$@") >/dev/null & }
 summarize() {
     local step result seconds log table='' passed=0 failed=0
     for step in "${steps[@]}"; do
-        [ -s "$results/$step" ] || continue
-        read -r result seconds log < <(tail -n 1 "$results/$step")
+        [ -z "${skipped[$step]:-}" ] || continue
+        read -r result seconds log < <(tail -n 1 "$results/$step") || die "$step has no result."
         case $result in
         passed | partly-skipped) passed=$((passed + 1)) log= ;;
         NOT-RUN) failed=$((failed + 1)) ;;
