@@ -611,6 +611,7 @@ async fn unfinished_uploads_of_one_client_leave_memory_for_others() {
 }
 
 /// With the default limits, one client may hold this many unread answers of the maximum size.
+#[cfg(target_os = "linux")]
 const UNREAD_MAX: usize = 16;
 
 /// Only Linux accepts all addresses of 127.0.0.0/8 without configuration.
