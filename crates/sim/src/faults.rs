@@ -197,6 +197,21 @@ impl Faults {
         faults
     }
 
+    /// Draws the faults of the profile `lifecycle`. Only its operator destroys data, because a key
+    /// may have a single copy.
+    fn draw_for_lifecycle(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
+        use Accident::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+        let ordinary = Profile {
+            lifecycle: false,
+            ..profile.clone()
+        };
+        let mut faults = Faults::draw(&ordinary, rng);
+        let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
+        faults.accidents.retain(|one| !losses.contains(one));
+        faults.region_delay_us = [1_000, 10_000, 60_000][rng.random_range(0..3)];
+        faults
+    }
+
     /// Draws the faults of a seed. One in ten has none, because some rules hold only without.
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         if let Some(focus) = profile.focus {
@@ -204,6 +219,9 @@ impl Faults {
         }
         if profile.linearizable && profile.faults {
             return Faults::draw_for_linearizable(profile, rng);
+        }
+        if profile.lifecycle {
+            return Faults::draw_for_lifecycle(profile, rng);
         }
         if profile.hiccups {
             return Faults {

@@ -45,6 +45,7 @@
 //! returns. While nodes are healthy, they must get each change soon, and never go back.
 //!
 //! Linearizable buckets have their own profiles, such as [`Profile::LINEARIZABLE`].
+//! [`Profile::LIFECYCLE`] combines them with other buckets in a cluster that has a history.
 //!
 //! Corruption is simulated for single entries, not for whole blocks.
 

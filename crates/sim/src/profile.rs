@@ -40,6 +40,9 @@ pub struct Profile {
     pub cuts: bool,
     /// Whether an operator moves all replicas of these clients, and then declares the owner dead.
     pub moves: bool,
+    /// Whether an operator takes the cluster through its life. Only admitted nodes run, and each
+    /// node starts from layout 1.
+    pub lifecycle: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
     pub default_limits: bool,
     /// The number of regions.
@@ -48,7 +51,7 @@ pub struct Profile {
     pub copies: u8,
     /// The minimum and maximum number of nodes in the first layout.
     pub nodes: (usize, usize),
-    /// The number of nodes that run outside of the first layout and may join.
+    /// The number of nodes outside of the first layout that may join.
     pub spares: usize,
     /// The number of partitions.
     pub partitions: u16,
@@ -77,6 +80,7 @@ impl Profile {
         linearizable: false,
         cuts: false,
         moves: false,
+        lifecycle: false,
         default_limits: false,
         regions: 1,
         copies: 3,
@@ -242,9 +246,20 @@ impl Profile {
         partitions: 1,
         ..Profile::LINEARIZABLE.without_alterations()
     };
+    /// A cluster of one to three nodes goes through joins, new regions, alterations, replacements,
+    /// lost disks, drops and removals, with eventually consistent and linearizable buckets.
+    pub const LIFECYCLE: Profile = Profile {
+        name: "lifecycle",
+        lifecycle: true,
+        regions: 3,
+        copies: 3,
+        nodes: (1, 3),
+        operations: (250, 350),
+        ..Profile::ALTERATIONS
+    };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 28] = [
+    pub const ALL: [Profile; 29] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -265,6 +280,7 @@ impl Profile {
         Profile::LINEARIZABLE_HANDOVERS,
         Profile::LINEARIZABLE_CUTS,
         Profile::LINEARIZABLE_MOVES,
+        Profile::LIFECYCLE,
         Profile::focused(Focus::LostRecords),
         Profile::focused(Focus::Rollbacks),
         Profile::focused(Focus::LateMerges),
@@ -336,7 +352,8 @@ impl Profile {
         }
     }
 
-    /// Whether this is `alterations` or `home-moves`. Their seeds are short, and have few clients.
+    /// Whether this is `alterations`, `home-moves` or `lifecycle`. Their seeds have few clients,
+    /// and rest only briefly.
     pub(crate) fn is_about_alterations(&self) -> bool {
         self.alterations && self.regions > 1 && !self.linearizable
     }

@@ -123,6 +123,10 @@ impl Mix {
             // Ten operations a second leave time for several changes of the layout.
             mix.think_us = mix.clients as u64 * 100_000;
         }
+        if profile.lifecycle {
+            // Sloppy writes prove little if several disks are lost.
+            mix.sloppiness = (1.0, 0.3);
+        }
         if mix.has_groups {
             mix.rename_keys(layout);
         }

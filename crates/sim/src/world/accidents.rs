@@ -78,8 +78,14 @@ impl World {
             return;
         };
         let nodes = self.slots.len();
-        let victim = self.rng.random_range(0..nodes);
-        let other = (victim + self.rng.random_range(1..nodes)) % nodes;
+        let mut targets = self.installed();
+        if let [only] = targets[..] {
+            // A link needs two ends.
+            targets.push((only + 1) % nodes);
+        }
+        let at = self.rng.random_range(0..targets.len());
+        let other = (at + self.rng.random_range(1..targets.len())) % targets.len();
+        let (victim, other) = (targets[at], targets[other]);
         let while_us = self.rng.random_range(10_000..ACCIDENT_US_MAX);
         let power = !self.faults.os_durability;
         let name = match accident {
@@ -116,9 +122,12 @@ impl World {
                 "hiccup"
             }
             Accident::Partition => {
-                let side: Vec<bool> = match self.profile.regions {
-                    1 => (0..nodes).map(|_| self.rng.random_bool(0.5)).collect(),
-                    _ => self.one_region(),
+                let ignores_regions = self.profile.regions == 1
+                    || (self.profile.lifecycle && self.rng.random_bool(0.7));
+                let side: Vec<bool> = if ignores_regions {
+                    (0..nodes).map(|_| self.rng.random_bool(0.5)).collect()
+                } else {
+                    self.one_region()
                 };
                 self.network.split(&side);
                 self.plan(while_us, Happening::Heal);
@@ -165,7 +174,10 @@ impl World {
                 // If most clocks show the same wrong time, the nodes cannot notice it. They would
                 // delete the data of values that have not expired.
                 let same = self.slots.iter().filter(|slot| slot.jump_ms == jump_ms);
-                if 2 * (same.count() + 1) <= nodes {
+                let has_majority = |layout: &Layout| layout.nodes().len() >= 3;
+                let is_outvoted =
+                    !self.profile.lifecycle || self.layouts().iter().all(has_majority);
+                if 2 * (same.count() + 1) <= nodes && is_outvoted {
                     self.set_jump(victim, jump_ms);
                     // This is usually long enough for every node to notice, and for clients to
                     // write in the meantime.
@@ -285,14 +297,15 @@ impl World {
     }
 
     /// Records that a node may have lost data of any key.
-    fn record_loss(&mut self, victim: usize) {
+    pub(super) fn record_loss(&mut self, victim: usize) {
         self.lost_disks.insert(victim);
         let at = self.now;
         self.losses.push(Loss { at, key: None });
     }
 
     /// Replaces a node's disk by an empty one, so that the node also loses its bucket table. An
-    /// operator reports the loss. Returns whether the disk was replaced.
+    /// operator reports the loss. Returns whether the disk was replaced. The profile `lifecycle`
+    /// wipes disks in clusters whose layout changes.
     fn empty_disk(&mut self, victim: usize) -> bool {
         let is_fixed = !self.profile.changes && self.profile.focus.is_none();
         if !is_fixed || self.running_epoch(victim).is_none() || !self.may_lose(victim) {

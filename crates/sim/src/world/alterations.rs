@@ -23,6 +23,9 @@ const CHANGE_GAP_US: u64 = 1_200_000;
 
 /// Draws the cluster of a seed, and whether its operators alter replica sets.
 pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    if profile.lifecycle {
+        return lifecycle::draw_cluster(seed, profile);
+    }
     let mut drawn = workloads::linearizable::draw_cluster(seed, profile);
     let mut rng = stream(seed, 61);
     if profile.is_about_alterations() {

@@ -17,7 +17,8 @@ impl World {
     pub(super) fn plan_change(&mut self) {
         // The workload of linearizable buckets plans the first change after it has created them.
         let is_early = self.profile.linearizable && self.now == 0;
-        if self.profile.changes && !self.profile.retirements && !is_early {
+        let has_own_operator = self.profile.retirements || self.profile.lifecycle;
+        if self.profile.changes && !has_own_operator && !is_early {
             let gap = self.rng.random_range(0..self.change_gap_us * 2);
             self.plan(gap, Happening::Change);
         }
@@ -295,7 +296,9 @@ impl World {
             self.set_throttle(node, Some(FINISHING_THROTTLE));
         }
         let until = self.now + CHANGE_US;
-        self.force_layouts(until);
+        if !self.profile.lifecycle {
+            self.force_layouts(until);
+        }
         while self.now < until && !self.no_change_is_left() {
             if has_full_disks {
                 self.fill_disks_of_sources();

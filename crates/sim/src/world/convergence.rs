@@ -42,7 +42,11 @@ impl World {
         if self.profile.retirements {
             self.bring_region_back();
         }
-        if self.profile.changes {
+        if self.profile.lifecycle {
+            self.finish_lifecycle();
+            // A node that gains no partition may still need room to recover.
+            self.finish_change(false);
+        } else if self.profile.changes {
             self.finish_change(has_full_disks);
         }
         if self.profile.updates {
@@ -178,6 +182,9 @@ impl World {
             // Scrubs find the corruption that makes no replica differ.
             self.run_for(STABLE_US);
         }
+        if self.profile.lifecycle {
+            self.converge_with_empty_logs();
+        }
         self.converge();
         self.violations.extend(self.all_differences());
         self.check_hints_are_gone();
@@ -191,8 +198,8 @@ impl World {
         shown
     }
 
-    /// The shorter end of a run that has only linearizable buckets.
-    fn check_linearizable_at_rest(&mut self) {
+    /// Runs until the replicas have converged, and checks that all Paxos logs are empty by then.
+    fn converge_with_empty_logs(&mut self) {
         let log_entries = |world: &World| -> Vec<usize> {
             let nodes = world.slots.iter().map(|slot| slot.node.as_ref());
             let counts = nodes.map(|node| node.map_or(0, |node| node.inspect().log_entries()));
@@ -207,6 +214,11 @@ impl World {
             let why = format!("at rest, the logs of the nodes have {counts:?} entries");
             self.violations.push(why);
         }
+    }
+
+    /// The shorter end of a run that has only linearizable buckets.
+    fn check_linearizable_at_rest(&mut self) {
+        self.converge_with_empty_logs();
         self.violations.extend(self.all_differences());
         self.check_hints_are_gone();
         self.check_overwrites_at_rest();

@@ -127,12 +127,7 @@ impl World {
         // A corrupt hint becomes readable again when the faults end, so it counts as a copy.
         disk.heal(Family::Hints);
         let storage = disk.open();
-        Node::new(
-            config,
-            self.settled_layout.clone(),
-            Box::new(storage),
-            [0; 32],
-        )
-        .expect("a valid node")
+        Node::new(config, self.configured_layout(), Box::new(storage), [0; 32])
+            .expect("a valid node")
     }
 }

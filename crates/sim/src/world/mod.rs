@@ -46,7 +46,9 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-use self::workloads::{Need, NodeAnswer, Workload, crdt, expiring, of_kind, reading, set_bucket};
+use self::workloads::{
+    Need, NodeAnswer, Workload, crdt, expiring, lifecycle, of_kind, reading, set_bucket,
+};
 use crate::clients::{BUCKET, Client, Mix, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX};
 use crate::faults::{Accident, Faults, HICCUP_US_MAX, LATE_MERGE_US_MAX};
 use crate::focus::Focus;
@@ -230,6 +232,8 @@ pub(crate) struct World {
     /// The accidents that may happen in this seed. After healing, `faults` has none.
     possible_accidents: Vec<Accident>,
     profile: Profile,
+    /// The layout with which the cluster was founded.
+    first_layout: Layout,
     /// A layout whose change is complete: the first one while faults happen, the last one after
     /// healing.
     settled_layout: Layout,
@@ -248,8 +252,12 @@ pub(crate) struct World {
     restarted: Option<usize>,
     /// When an operator last tried to change the layout.
     applied_at: u64,
-    /// The nodes that are permanently lost.
+    /// The nodes that do not start: they are permanently lost, removed, or not admitted yet.
     gone: BTreeSet<usize>,
+    /// A node with a replaced disk, and until when clients prefer it.
+    preferred: Option<(usize, u64)>,
+    /// In the profile `lifecycle`, requests that begin from this time on meet only planned changes.
+    calm_from: u64,
     /// The time at which these nodes were lost, and the keys that were lost with them.
     disaster: Option<disaster::Disaster>,
     /// The number of replicas of each key. With alterations, it is the fewest that a layout has.
@@ -329,7 +337,8 @@ impl World {
         let of_region = |region| (region..nodes).step_by(profile.regions).count();
         let n = (0..profile.regions).map(|r| of_region(r).min(copies)).sum();
         let machines = regions::draw_machines(seed, profile, nodes);
-        let spec = |i| World::spec(i, 1, profile.regions, machines);
+        let id = |position| lifecycle::founder_id(seed, profile, position);
+        let spec = |position| World::spec(id(position), 1, profile.regions, machines);
         let spec = LayoutSpec {
             partitions: profile.partitions,
             replicas: profile.copies,
@@ -417,7 +426,8 @@ impl World {
             possible_accidents: faults.accidents.clone(),
             faults,
             profile: profile.clone(),
-            settled_layout: layout,
+            first_layout: layout.clone(),
+            settled_layout: layout.clone(),
             layout_digests: BTreeMap::new(),
             change_gap_us,
             bootstrap_bytes_per_second,
@@ -427,6 +437,8 @@ impl World {
             restarted: None,
             applied_at: 0,
             gone: BTreeSet::new(),
+            preferred: None,
+            calm_from: 0,
             disaster: None,
             n,
             machines,
@@ -438,7 +450,7 @@ impl World {
             clients: (0..mix.clients)
                 .map(|process| Client::new(process, &mix))
                 .collect(),
-            workloads: workloads::draw(seed, profile, &mix, is_calm),
+            workloads: workloads::draw(seed, profile, &layout, &mix, is_calm),
             mix,
             healing: false,
             history: Vec::new(),
@@ -480,6 +492,9 @@ impl World {
         }
         if profile.alterations {
             world.prepare_alterations(seed);
+        }
+        if profile.lifecycle {
+            world.prepare_lifecycle();
         }
         if profile.retirements {
             world.bootstrap_bytes_per_second = 1 << 30;
@@ -534,7 +549,7 @@ impl World {
         if self.profile.overload {
             return self.run_for(workloads::flood::SECONDS as u64 * 1_000_000);
         }
-        if self.profile.linearizable || self.profile.home_moves {
+        if self.profile.linearizable || self.profile.home_moves || self.profile.lifecycle {
             let has_ended = |world: &mut World| !world.needs(Need::TimeToWork);
             return self.run_until(workloads::linearizable::RUN_US_MAX, STATUS_US, has_ended);
         }
@@ -567,6 +582,11 @@ impl World {
 
     pub(crate) fn elapsed(&self) -> Duration {
         Duration::from_micros(self.now)
+    }
+
+    /// Counts an event for the report.
+    fn count(&mut self, what: &'static str) {
+        *self.accidents.entry(what).or_default() += 1;
     }
 
     // ---- The event queue ----

@@ -22,6 +22,37 @@ impl World {
         slot.node.as_ref().map(|_| slot.epoch)
     }
 
+    /// The nodes that accidents may hit. In `lifecycle`, most slots have no node.
+    pub(super) fn installed(&self) -> Vec<usize> {
+        let all = 0..self.slots.len();
+        all.filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
+            .collect()
+    }
+
+    /// The nodes among which clients choose. A preferred node gets half of the requests.
+    pub(super) fn client_nodes(&self) -> Vec<usize> {
+        let mut nodes = self.installed();
+        if let Some((node, _)) = self.preferred.filter(|(_, until)| self.now < *until) {
+            nodes.extend(vec![node; nodes.len()]);
+        }
+        nodes
+    }
+
+    /// Whether the next start of a node is the very first start of a node of layout 1. Only that
+    /// start founds the cluster. A wiped founder has started before.
+    fn is_founder(&self, i: usize) -> bool {
+        self.slots[i].epoch == 0 && self.first_layout.node(NodeId(i as u64)).is_some()
+    }
+
+    /// The layout in the configuration files of a node.
+    pub(super) fn configured_layout(&self) -> Layout {
+        if self.profile.lifecycle {
+            self.first_layout.clone()
+        } else {
+            self.settled_layout.clone()
+        }
+    }
+
     pub(super) fn start(&mut self, i: usize) {
         if self.gone.contains(&i) {
             return;
@@ -36,7 +67,7 @@ impl World {
         let config = self.config(i);
         let storage = self.slots[i].disk.open();
         let reads_fail = self.begin_failing_reads(i);
-        let node = Node::new(config, self.settled_layout.clone(), Box::new(storage), seed);
+        let node = Node::new(config, self.configured_layout(), Box::new(storage), seed);
         let mut node = match node {
             Err(_) if self.end_failing_reads(i, reads_fail) => {
                 // The node's process ends, and is started again later.
@@ -53,6 +84,9 @@ impl World {
         });
         self.end_failing_reads(i, reads_fail);
         self.check_stored_sums(i, &node);
+        if self.is_founder(i) {
+            self.count("founder started");
+        }
         let slot = &mut self.slots[i];
         slot.node = Some(node);
         slot.unclean = false;
@@ -67,6 +101,7 @@ impl World {
         self.send_host_stats(i);
     }
 
+    /// The configuration for the next start of a node.
     pub(super) fn config(&self, i: usize) -> Config {
         let timeout_max = Duration::from_millis(TIMEOUT_MS_MAX.into());
         // In a long seed, frequent maintenance would take most of the time.

@@ -327,3 +327,24 @@ fn linearizable_buckets_survive_moves_and_a_dead_owner() {
     let sometimes = ["zombie with a majority", "request succeeded"];
     first_seeds_hold(12, &Profile::LINEARIZABLE_MOVES, &sometimes);
 }
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_a_lifecycle_hold() {
+    let sometimes = [
+        "join",
+        "new region",
+        "alteration",
+        "replace",
+        "declared dead",
+        "founder removed",
+        "empty disk",
+        "restored disk",
+        "disk of a founder lost",
+        "disk lost during a change",
+        "rival layout after a loss",
+        "change paused",
+        "bucket dropped",
+    ];
+    first_seeds_hold(30, &Profile::LIFECYCLE, &sometimes);
+}

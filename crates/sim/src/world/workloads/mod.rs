@@ -11,6 +11,7 @@ pub(super) mod crdt;
 mod creations;
 pub(super) mod expiring;
 pub(super) mod flood;
+pub(super) mod lifecycle;
 pub(super) mod linearizable;
 mod redis;
 mod registers;
@@ -84,6 +85,10 @@ pub(super) enum Need {
     OneWrongClock,
     /// The faults go on, because the clients have not ended.
     TimeToWork,
+    /// The operator waits, because the first buckets do not exist yet.
+    TimeToCreate,
+    /// After the faults, the operator has time to apply its last layout.
+    TimeToApply,
     /// After the faults, nodes have time to drop expired values.
     TimeToExpire,
     /// After the faults, nodes have time to compare their bucket tables.
@@ -105,6 +110,7 @@ pub(super) struct NodeAnswer {
 pub(super) fn draw(
     seed: u64,
     profile: &Profile,
+    first_layout: &Layout,
     mix: &Mix,
     is_calm: bool,
 ) -> Vec<Box<dyn Workload>> {
@@ -118,6 +124,14 @@ pub(super) fn draw(
     }
     if profile.focus.is_some() {
         return vec![boxed(Registers::new(mix))];
+    }
+    if profile.lifecycle {
+        return vec![
+            boxed(lifecycle::Operator::new(seed, first_layout)),
+            boxed(Registers::new(mix)),
+            boxed(lifecycle::Ledger::new(seed)),
+            boxed(linearizable::Linearizable::new(seed)),
+        ];
     }
     if profile.linearizable {
         return vec![boxed(linearizable::Linearizable::new(seed))];

@@ -62,7 +62,8 @@ impl Workload for Registers {
         }
         let id = u64::from(self.begun);
         let caller = id * self.mix.clients as u64 + client as u64;
-        let mut node = world.rng.random_range(0..world.slots.len());
+        let nodes = world.client_nodes();
+        let mut node = nodes[world.rng.random_range(0..nodes.len())];
         if let Some(spared) = world.spared_by_hiccup() {
             node = spared;
         }
@@ -105,7 +106,10 @@ impl Workload for Registers {
         let Some((answer, told)) = answer.and_then(|a| world.open_session(client, id, a)) else {
             return;
         };
-        world.check_copies(client, id, &answer);
+        // That check needs to know the live layouts, but new nodes still use layout 1.
+        if !world.profile.lifecycle {
+            world.check_copies(client, id, &answer);
+        }
         let mut answer = world.mutate_answer(client, answer);
         if let Some(told) = told {
             answer = Answer::InSession(InSession::new(&answer, told));
@@ -125,7 +129,8 @@ impl Workload for Registers {
             world.plan(0, Happening::Leave(asked, epoch, Caller(caller)));
         }
         if let Some(request) = world.clients[client].turn_page(answer.as_ref()) {
-            let mut node = world.rng.random_range(0..world.slots.len());
+            let nodes = world.client_nodes();
+            let mut node = nodes[world.rng.random_range(0..nodes.len())];
             if self.mix.is_local && world.is_far(asked, node) {
                 node = asked;
             }
@@ -200,6 +205,12 @@ impl World {
         }
         let silent = self.possible_accidents.contains(&Accident::RecordLoss);
         excuse(&mut self.history, &self.losses, silent);
+        if let Some(last) = self.losses.last().filter(|_| self.profile.lifecycle) {
+            // Several disks may be lost in turn, before a hint has reached enough primaries.
+            for op in self.history.iter_mut().filter(|op| op.kind.is_write()) {
+                op.fragile |= op.strict.0 < 2 && op.start <= last.at;
+            }
+        }
         if self.profile.focus == Some(Focus::Zombies) && !self.unaware_dead.is_empty() {
             // The zombie has heard only of later layouts, which no longer name it as dead.
             self.heard_dead_at = self.now;

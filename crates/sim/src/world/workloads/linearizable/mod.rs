@@ -1,5 +1,5 @@
-//! Clients of linearizable buckets. Only the `linearizable` profiles have this workload, and they
-//! have no other one.
+//! Clients of linearizable buckets. The `linearizable` profiles have only this workload. In
+//! `lifecycle`, it runs beside others, and that profile's operator controls faults and layouts.
 //!
 //! The faults begin once the buckets exist. A few clients then work on two objects. They send their
 //! requests in bursts, and each accident happens during a burst, so that it interrupts a round.
@@ -22,6 +22,7 @@ use self::checker::{Op, Status};
 use self::moves::Moves;
 use self::objects::{Object, Purpose, bucket_of};
 use self::proposals::Proposals;
+use super::lifecycle::Outage;
 use super::*;
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
@@ -127,6 +128,10 @@ pub(super) struct Linearizable {
     is_cut: bool,
     cut_changed_at: u64,
     has_sent_hint: bool,
+    /// The `n` of the buckets, unless it is the default.
+    copies: Option<u8>,
+    /// One for each of the current objects.
+    outages: [Outage; 2],
     moves: Moves,
     proposals: Proposals,
 }
@@ -136,16 +141,14 @@ fn until_burst_us(world: &World) -> u64 {
     BURST_GAP_US - world.now % BURST_GAP_US
 }
 
-fn count(world: &mut World, what: &'static str) {
-    *world.accidents.entry(what).or_default() += 1;
-}
-
-fn creation(world: &World, kind: BucketKind) -> Request {
+fn creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
     let all = world.profile.regions;
-    let names = (0..all).map(|node| regions::region_of(node, all).to_owned());
+    let names = (0..all).map(|node| regions::region_of(node, all));
+    let names = names.filter(|name| world.first_layout.regions().any(|first| first == *name));
     let changes = PropertyChanges {
+        n,
         consistency: Some(Consistency::Linearizable),
-        regions: (all > 1).then(|| names.collect()),
+        regions: (all > 1).then(|| names.map(str::to_owned).collect()),
         group_by: (kind != BucketKind::Redis).then(|| GROUP_BY.to_owned()),
         ..of_kind(kind)
     };
@@ -176,6 +179,8 @@ impl Linearizable {
             is_cut: false,
             cut_changed_at: 0,
             has_sent_hint: false,
+            copies: None,
+            outages: Default::default(),
             moves: Moves::default(),
             proposals: Proposals::default(),
         }
@@ -190,7 +195,7 @@ impl Linearizable {
         world.plan(CREATE_US, Happening::Begin(CALLERS, OPERATOR));
         for kind in BucketKind::ALL {
             if self.missing.contains_key(&bucket_of(kind)) {
-                let (caller, request) = (self.new_caller(), creation(world, kind));
+                let (caller, request) = (self.new_caller(), creation(world, kind, self.copies));
                 self.creations.insert(caller, bucket_of(kind));
                 world.ask(0, caller, within(TIMEOUT_MS_MAX), request);
             }
@@ -198,12 +203,20 @@ impl Linearizable {
     }
 
     /// Starts the clients, the faults and the operators.
-    fn begin_work(&mut self, world: &mut World, faults: Faults) {
+    fn begin_work(&mut self, world: &mut World) {
         let first_us = until_burst_us(world);
-        self.ends_at = Some(world.now + WORK_US);
+        let work_us = if world.profile.lifecycle {
+            lifecycle::WORK_US
+        } else {
+            WORK_US
+        };
+        self.ends_at = Some(world.now + work_us);
         for client in 0..=OPERATOR {
             world.plan(first_us, Happening::Begin(CALLERS, client));
         }
+        let Some(faults) = self.faults.take() else {
+            return;
+        };
         // A write takes about this long.
         let write_us = 4 * (faults.delay_us_max + faults.region_delay_us) + 2 * faults.sync_us_max;
         let chance = [0.1, 0.2, 0.4][self.rng.random_range(0..3)];
@@ -239,12 +252,12 @@ impl Linearizable {
             if self.rng.random_bool(0.6) {
                 world.network.cut(one, other);
                 world.network.cut(other, one);
-                count(world, "cut link");
+                world.count("cut link");
             } else {
                 for node in [one, other].into_iter().take((world.n - 1) / 2) {
                     world.crash(node, true);
                 }
-                count(world, "minority down");
+                world.count("minority down");
             }
         }
         (self.is_cut, self.cut_changed_at) = (!self.is_cut, world.now);
@@ -252,11 +265,16 @@ impl Linearizable {
         world.plan(delay_us, Happening::Begin(CALLERS, OPERATOR));
     }
 
+    fn draw_node(&mut self, world: &World) -> usize {
+        let nodes = world.client_nodes();
+        nodes[self.rng.random_range(0..nodes.len())]
+    }
+
     fn draw_task(&mut self, world: &World) -> Task {
         let slot = usize::from(self.rng.random_bool(0.3));
         let purpose = self.objects[self.current[slot]].purpose;
         let is_script = purpose.has_scripts() && self.rng.random_bool(0.25);
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.draw_node(world);
         Task {
             slot,
             writes: !is_script && self.rng.random_bool(0.6),
@@ -298,14 +316,14 @@ impl Linearizable {
             met_restart: world.restarted == Some(task.node),
         };
         object.history.push(op);
-        count(world, REQUESTS_SENT);
+        world.count(REQUESTS_SENT);
         self.send(world, pending);
     }
 
     fn send(&mut self, world: &mut World, pending: Pending) {
         let timeout_ms = if world.profile.restarts {
             TIMEOUT_MS_MAX
-        } else if world.profile.cuts {
+        } else if world.profile.cuts || (world.profile.lifecycle && world.calm_from <= world.now) {
             CUT_TIMEOUT_MS
         } else if world.profile.moves {
             MOVE_TIMEOUT_MS
@@ -354,11 +372,16 @@ impl Linearizable {
             // the value may be from a later moment.
             Some(answer) if Outcome::from(&answer) == Outcome::Ok => {
                 object.history[id].status = Status::Succeeded;
-                count(world, "linearizable: retry");
+                world.count("linearizable: retry");
             }
             _ => {}
         }
         let status = object.history[id].status;
+        if world.profile.lifecycle {
+            let has_failed = matches!(status, Status::Refused | Status::Unknown);
+            let error = has_failed.then_some(object.history[id].errors.as_str());
+            self.outages[pending.task.slot].note(world, pending.task.since, error);
+        }
         let may_retry = world.profile.faults && !world.healing && pending.attempts < ATTEMPTS_MAX;
         if may_retry
             && object.history[id].is_pending_write()
@@ -368,7 +391,7 @@ impl Linearizable {
             object.history[id].errors.push_str(", sent again");
             pending.request = Request::Write(retry);
             pending.attempts += 1;
-            pending.task.node = self.rng.random_range(0..world.slots.len());
+            pending.task.node = self.draw_node(world);
             return self.send(world, pending);
         }
         let name = match status {
@@ -377,7 +400,7 @@ impl Linearizable {
             Status::Refused => "linearizable: refused",
             Status::Unknown => "linearizable: unknown",
         };
-        count(world, name);
+        world.count(name);
         self.plan_next(world, &pending, status);
     }
 
@@ -410,6 +433,10 @@ impl Workload for Linearizable {
 
     /// Holds back the faults and the restarts, because a creation needs all nodes.
     fn start(&mut self, world: &mut World) {
+        if world.profile.lifecycle {
+            self.copies = self.rng.random_bool(0.3).then_some(1);
+            return world.plan(CREATE_US, Happening::Begin(CALLERS, OPERATOR));
+        }
         let healthy = Faults {
             os_durability: world.faults.os_durability,
             parked_us_max: world.faults.parked_us_max,
@@ -434,8 +461,8 @@ impl Workload for Linearizable {
             self.begin_request(world, client);
         } else if !self.missing.is_empty() {
             self.create_buckets(world);
-        } else if let Some(faults) = self.faults.take() {
-            self.begin_work(world, faults);
+        } else if self.ends_at.is_none() {
+            self.begin_work(world);
         } else if world.profile.cuts {
             self.toggle_cut(world);
         } else if world.profile.moves {
@@ -465,8 +492,12 @@ impl Workload for Linearizable {
         if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message {
             // A node without the bucket table may write to the generation before the creation.
             let mut buckets = merge.changes.iter().map(|change| change.bucket);
-            self.has_sent_hint |=
-                merge.hint_for.is_some() && buckets.any(|id| id != id.with_generation(0));
+            let is_linearizable = |id: BucketId| {
+                let mut names = BucketKind::ALL.into_iter().map(bucket_of);
+                let first = id.with_generation(0);
+                id != first && names.any(|name| BucketId::new(&name, 0) == first)
+            };
+            self.has_sent_hint |= merge.hint_for.is_some() && buckets.any(is_linearizable);
         }
     }
 
@@ -476,7 +507,12 @@ impl Workload for Linearizable {
     }
 
     fn needs(&self, need: Need) -> bool {
-        need == Need::OneWrongClock || (need == Need::TimeToWork && !self.has_ended)
+        match need {
+            Need::OneWrongClock => true,
+            Need::TimeToCreate => self.ends_at.is_none(),
+            Need::TimeToWork => !self.has_ended,
+            _ => false,
+        }
     }
 
     fn keys(&self) -> Vec<(String, String)> {

@@ -107,7 +107,7 @@ impl Moves {
                 let is_beside = |node| node == zombie || node == change.members[0];
                 let side = Vec::from_iter((0..world.slots.len()).map(is_beside));
                 world.network.split(&side);
-                return count(world, "zombie with a majority");
+                return world.count("zombie with a majority");
             }
         }
         let after_work = world.now + WORK_BEFORE_CHANGE_US;

@@ -1,0 +1,248 @@
+//! Wipes and restores disks, within the limits of `docs/operating/failures.md`:
+//!
+//! - One node at a time loses its data. The next loss waits until that node has recovered or left.
+//! - All other nodes run at that moment. They may be cut off, and may crash right afterwards.
+//! - The node has no hints, and is not the only replica of a partition in any live layout.
+//! - If a seed restores old copies, it always does so on the same node. Deleted values could
+//!   otherwise return.
+
+use quorate_ring::{Partition, ReplicaSet};
+
+use super::plans::reweight;
+use super::*;
+
+/// The longest pause between two losses, in microseconds.
+const LOSS_GAP_US_MAX: u64 = 8_000_000;
+/// The longest time for which a node is down while its disk is replaced, in microseconds.
+const DOWN_US_MAX: u64 = 2_000_000;
+/// How long clients prefer a node after its start with another disk, in microseconds.
+const PREFERRED_US: u64 = 1_000_000;
+/// The duration of each stage of a [`Contest`], in microseconds.
+const STAGE_US: u64 = 1_500_000;
+
+/// What happens to the disks of a seed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Intact,
+    Wiped,
+    Restored,
+}
+
+/// Two operators apply different layouts of one version, on the two sides of a partition. One node
+/// votes on the first side, loses its disk, and then reaches only the second side.
+struct Contest {
+    /// The layout from which both operators start.
+    base: Layout,
+    voter: usize,
+    /// The other members on each side.
+    sides: [Vec<usize>; 2],
+    stage: Stage,
+    stage_ends_at: u64,
+}
+
+#[derive(Clone, Copy)]
+enum Stage {
+    FirstVote,
+    Restart,
+    SecondVote,
+}
+
+impl Contest {
+    fn begin(world: &mut World, base: &Layout, voter: usize) -> Self {
+        let mut first = members_of(base);
+        first.retain(|i| *i != voter);
+        let second = first.split_off(first.len().div_ceil(2));
+        let contest = Contest {
+            base: base.clone(),
+            voter,
+            sides: [first, second],
+            stage: Stage::FirstVote,
+            stage_ends_at: world.now + STAGE_US,
+        };
+        contest.split(world, false);
+        contest.apply_at(world, contest.sides[0][0]);
+        contest
+    }
+
+    /// Cuts off the second side, with or without the voter.
+    fn split(&self, world: &mut World, with_voter: bool) {
+        let is_cut_off = |i: usize| self.sides[1].contains(&i) || (with_voter && i == self.voter);
+        world.network.heal();
+        let side = Vec::from_iter((0..NODES_MAX).map(is_cut_off));
+        world.network.split(&side);
+    }
+
+    fn apply_at(&self, world: &mut World, node: usize) {
+        let apply = reweight(&self.base, node);
+        world.send_own_request(0, node, Request::Apply(Box::new(apply)));
+    }
+}
+
+pub(super) struct Disks {
+    rng: ChaCha12Rng,
+    mode: Mode,
+    /// The node that has lost its data last, until it has recovered or left.
+    recovering: Option<usize>,
+    contest: Option<Contest>,
+    loss_at: u64,
+}
+
+/// Whether a node has recovered, and would still have its data after a crash.
+fn has_recovered(world: &World, i: usize, newest: &Layout) -> bool {
+    let Some(node) = &world.slots[i].node else {
+        return false;
+    };
+    let is_complete = |node: &Node| {
+        node.layouts().newest().version() == newest.version()
+            && node.inspect().incomplete_vnodes() == 0
+    };
+    node.ready().is_ok()
+        && node.inspect().is_verified()
+        && is_complete(node)
+        && (world.faults.os_durability || is_complete(&world.peek(i, &world.slots[i].disk)))
+}
+
+/// Whether a node is the only replica of some partition in a live layout.
+fn has_only_copy(world: &World, i: usize) -> bool {
+    let sets = world.replica_sets();
+    world.layouts().iter().any(|layout| {
+        let is_only = |set: &ReplicaSet| {
+            let mut partitions = (0..layout.partitions()).map(Partition);
+            partitions.any(|partition| layout.primaries(partition, set) == [NodeId(i as u64)])
+        };
+        sets.iter().any(is_only)
+    })
+}
+
+impl Disks {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut rng = stream(seed, 74);
+        let mode = match rng.random_range(0..8) {
+            0 => Mode::Intact,
+            1 => Mode::Restored,
+            _ => Mode::Wiped,
+        };
+        Disks {
+            mode,
+            recovering: None,
+            contest: None,
+            loss_at: rng.random_range(0..2 * LOSS_GAP_US_MAX),
+            rng,
+        }
+    }
+
+    /// Whether a node has not recovered yet, or a contest has split the network.
+    pub(super) fn is_busy(&self) -> bool {
+        self.recovering.is_some() || self.contest.is_some()
+    }
+
+    /// The version of the two layouts that compete now.
+    pub(super) fn contested_version(&self) -> Option<u64> {
+        let contest = self.contest.as_ref();
+        contest.map(|contest| contest.base.version() + 1)
+    }
+
+    /// Whether this node may lose its data now.
+    pub(super) fn may_lose(&self, world: &World, i: usize) -> bool {
+        let node = world.slots[i].node.as_ref();
+        self.recovering.is_none()
+            && (self.mode != Mode::Restored || world.lost_disks.iter().all(|lost| *lost == i))
+            && world.all_installed_run()
+            && node.is_some_and(|node| node.pending_hints().is_empty())
+            && !has_only_copy(world, i)
+    }
+
+    fn stop_with_loss(&mut self, world: &mut World, i: usize) {
+        world.crash(i, true);
+        world.record_loss(i);
+        self.recovering = Some(i);
+    }
+
+    /// Stops a node permanently.
+    pub(super) fn lose_node(&mut self, world: &mut World, i: usize) {
+        self.stop_with_loss(world, i);
+        world.gone.insert(i);
+        world.count("declared dead");
+    }
+
+    /// Replaces the disk of a node by an empty one, or by its copy with the file `RESTORED`.
+    fn replace(&mut self, world: &mut World, i: usize, down_us: u64) {
+        if !world.no_change_is_left() {
+            world.count("disk lost during a change");
+        }
+        if world.first_layout.node(NodeId(i as u64)).is_some() {
+            world.count("disk of a founder lost");
+        }
+        self.stop_with_loss(world, i);
+        let slot = &mut world.slots[i];
+        let copy = slot.copy.take().map(|(_, disk)| disk);
+        let name = if copy.is_some() {
+            "restored disk"
+        } else {
+            "empty disk"
+        };
+        // No node is told that its directory was wiped.
+        slot.unclean = copy.is_some();
+        slot.disk = copy.unwrap_or_default();
+        world.count(name);
+        world.preferred = Some((i, world.now + down_us + PREFERRED_US));
+        world.plan(down_us, Happening::Start(i));
+    }
+
+    fn continue_contest(&mut self, world: &mut World, mut contest: Contest) {
+        contest.stage = match contest.stage {
+            Stage::FirstVote if self.may_lose(world, contest.voter) => {
+                self.replace(world, contest.voter, 0);
+                contest.split(world, true);
+                Stage::Restart
+            }
+            Stage::Restart => {
+                contest.apply_at(world, contest.sides[1][0]);
+                world.count("rival layout after a loss");
+                Stage::SecondVote
+            }
+            Stage::FirstVote | Stage::SecondVote => return world.network.heal(),
+        };
+        contest.stage_ends_at = world.now + STAGE_US;
+        self.contest = Some(contest);
+    }
+
+    /// Takes the next step. `is_idle` says that the operator is not applying a layout.
+    pub(super) fn step(&mut self, world: &mut World, newest: &Layout, is_idle: bool) {
+        self.recovering.take_if(|i| {
+            let has_left = world.all_installed_run() && !world.is_in_a_live_layout(*i);
+            has_left || has_recovered(world, *i, newest)
+        });
+        if let Some(contest) = self.contest.take_if(|c| c.stage_ends_at <= world.now) {
+            return self.continue_contest(world, contest);
+        }
+        if self.mode == Mode::Restored {
+            for slot in world.slots.iter_mut().filter(|slot| slot.node.is_some()) {
+                if slot.copy.is_none() && self.rng.random_bool(0.1) {
+                    slot.copy = Some((world.now, slot.disk.copy()));
+                }
+            }
+        }
+        if self.mode == Mode::Intact || self.is_busy() || world.now < self.loss_at {
+            return;
+        }
+        // A node of an older live layout is leaving, or is a founder whom a new node still expects.
+        let layouts = world.layouts();
+        let layout = layouts.choose(&mut self.rng).expect("there is a layout");
+        let members = members_of(layout);
+        let victim = *members.choose(&mut self.rng).expect("a layout has nodes");
+        let lacks_copy = self.mode == Mode::Restored && world.slots[victim].copy.is_none();
+        if lacks_copy || !self.may_lose(world, victim) {
+            self.loss_at = world.now + self.rng.random_range(0..10 * POLL_US);
+            return;
+        }
+        self.loss_at = world.now + self.rng.random_range(0..LOSS_GAP_US_MAX);
+        let may_contest = is_idle && world.no_change_is_left() && members.len() >= 3;
+        if may_contest && self.rng.random_bool(0.5) {
+            self.contest = Some(Contest::begin(world, newest, victim));
+        } else {
+            let down_us = self.rng.random_range(0..DOWN_US_MAX);
+            self.replace(world, victim, down_us);
+        }
+    }
+}

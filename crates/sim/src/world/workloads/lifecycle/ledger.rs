@@ -1,0 +1,254 @@
+//! A client of a bucket that is explicitly created, used, dropped and created again. Each
+//! incarnation is either linearizable or of kind `lww`, so that it differs from an implicit bucket.
+//!
+//! The client puts each key once, and uses strict majorities. Until the next drop:
+//!
+//! - A get finds each key whose put was acknowledged, and so does an export at rest.
+//! - The bucket keeps its properties, and no key of an earlier incarnation returns.
+//!
+//! The documentation allows a request that races with a creation or a drop to be lost. So the
+//! client waits until its requests have ended, and all members have the same entry.
+
+use quorate_protocol::{Action, BucketEntry, Consistency, Value};
+
+use super::super::creations::export;
+use super::*;
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 10 << CALLER_BITS;
+const LEDGER: &str = "ledger";
+/// The longest pause between two requests, in microseconds.
+const GAP_US_MAX: u64 = 200_000;
+/// The longest use of an incarnation, in microseconds. Many outlast the run.
+const USE_US_MAX: u64 = 40_000_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Op {
+    Create,
+    Drop,
+    Put,
+    Get,
+}
+
+enum State {
+    /// The bucket is to be dropped, if it exists, and then created.
+    Resetting,
+    /// A creation was acknowledged, but some members may not have stored it.
+    Created,
+    InUse(Incarnation),
+}
+
+struct Incarnation {
+    entry: BucketEntry,
+    /// The position of its first request in the log.
+    first: usize,
+    ends_at: u64,
+}
+
+pub(in crate::world) struct Ledger {
+    rng: ChaCha12Rng,
+    log: Log<Op>,
+    state: State,
+}
+
+fn entry_at(node: &Node) -> Option<BucketEntry> {
+    let mut entries = node.inspect().buckets().into_iter();
+    entries.find(|entry| entry.name == LEDGER)
+}
+
+/// The nodes of all live layouts.
+fn members(world: &World) -> Vec<usize> {
+    let mut nodes = world.installed();
+    nodes.retain(|i| world.is_in_a_live_layout(*i));
+    nodes
+}
+
+/// Whether all members run, and have stored this entry.
+fn all_have(world: &World, entry: Option<&BucketEntry>) -> bool {
+    let has = |node: &Node| entry_at(node).as_ref() == entry;
+    let members = members(world);
+    let slots = || members.iter().map(|i| (*i, &world.slots[*i]));
+    world.all_installed_run()
+        && slots().all(|(_, slot)| slot.node.as_ref().is_some_and(has))
+        && (world.faults.os_durability || slots().all(|(i, s)| has(&world.peek(i, &s.disk))))
+}
+
+impl Ledger {
+    pub(in crate::world) fn new(seed: u64) -> Self {
+        Ledger {
+            rng: stream(seed, 75),
+            log: Log::new(CALLERS),
+            state: State::Resetting,
+        }
+    }
+
+    /// The keys of the present incarnation that must exist. A put that was under way when a disk
+    /// was lost may have counted that disk, unless the bucket is linearizable.
+    fn acknowledged(&self, world: &World) -> Vec<String> {
+        let State::InUse(incarnation) = &self.state else {
+            return Vec::new();
+        };
+        let properties = incarnation.entry.properties.as_ref();
+        let is_linearizable = properties.is_some_and(|p| p.consistency.is_linearizable());
+        let is_safe = |put: &&Sent<Op>| {
+            let is_during_put = |loss: &Loss| (put.start..=put.end).contains(&loss.at);
+            is_linearizable || !world.losses.iter().any(is_during_put)
+        };
+        let puts = self
+            .puts_from(incarnation.first)
+            .filter(|put| put.is_done());
+        puts.filter(is_safe).map(|put| put.key.clone()).collect()
+    }
+
+    fn puts_from(&self, first: usize) -> impl Iterator<Item = &Sent<Op>> {
+        let sent = self.log.sent[first..].iter();
+        sent.filter(|sent| sent.op == Op::Put)
+    }
+
+    fn put_or_get(&mut self, world: &mut World) {
+        let options = Options {
+            sloppy: Some(false),
+            ..Options::default()
+        };
+        let known = self.acknowledged(world);
+        let (op, key, request) = match known.choose(&mut self.rng) {
+            Some(key) if self.rng.random_bool(0.5) => {
+                let r = Some(Quorum::Majority);
+                let get = Get::new(LEDGER, key, Options { r, ..options });
+                (Op::Get, key.clone(), Request::Get(get))
+            }
+            _ => {
+                let (key, w) = (
+                    format!("entry-{}", self.log.sent.len()),
+                    Some(Quorum::Majority),
+                );
+                let put = KeyWrite::new(LEDGER, &key, Action::put(Value::new("v")));
+                (Op::Put, key, write_one(put, Options { w, ..options }))
+            }
+        };
+        let node = *world.client_nodes().choose(&mut self.rng).expect("a node");
+        let timeout_ms = draw_timeout_ms(&mut self.rng);
+        self.log.send(world, node, timeout_ms, key, op, request);
+    }
+
+    fn draw_properties(&mut self, layout: &Layout) -> PropertyChanges {
+        if self.rng.random_bool(0.5) {
+            return of_kind(BucketKind::Lww);
+        }
+        let regions = Vec::from_iter(layout.regions().map(str::to_owned));
+        PropertyChanges {
+            consistency: Some(Consistency::Linearizable),
+            n: (regions.len() > 1 && self.rng.random_bool(0.5)).then_some(1),
+            regions: Some(regions),
+            ..PropertyChanges::default()
+        }
+    }
+
+    /// Drops the bucket, creates it, or begins to use it.
+    fn administer(&mut self, world: &mut World) {
+        let is_quiet = self.log.sent.iter().all(|sent| sent.end < world.now);
+        let Some(&asked) = members(world).choose(&mut self.rng) else {
+            return;
+        };
+        let Some(node) = &world.slots[asked].node else {
+            return;
+        };
+        let entry = entry_at(node);
+        if !is_quiet || !all_have(world, entry.as_ref()) {
+            return;
+        }
+        let (op, action) = match entry.filter(BucketEntry::is_in_use) {
+            Some(entry) if matches!(self.state, State::Created) => {
+                self.state = State::InUse(Incarnation {
+                    entry,
+                    first: self.log.sent.len(),
+                    ends_at: world.now + self.rng.random_range(0..USE_US_MAX),
+                });
+                return;
+            }
+            Some(_) => (Op::Drop, BucketAction::Drop),
+            None => {
+                let properties = self.draw_properties(node.layouts().newest());
+                (Op::Create, BucketAction::Create(properties))
+            }
+        };
+        self.state = State::Resetting;
+        let bucket = LEDGER.to_owned();
+        let request = Request::Bucket(BucketRequest { bucket, action });
+        let key = String::new();
+        self.log
+            .send(world, asked, TIMEOUT_MS_MAX, key, op, request);
+    }
+}
+
+impl Workload for Ledger {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.healing {
+            return;
+        }
+        let gap_us = self.rng.random_range(0..GAP_US_MAX);
+        world.plan(gap_us, Happening::Begin(CALLERS, client));
+        match &self.state {
+            State::InUse(incarnation) if world.now < incarnation.ends_at => self.put_or_get(world),
+            _ => self.administer(world),
+        }
+    }
+
+    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
+        let is_last = told.caller + 1 == CALLERS + self.log.sent.len() as u64;
+        let sent = self.log.answered(world.now, told.caller, &told.answer);
+        match (sent.op, told.answer) {
+            (Op::Create, Answer::Bucket(_)) if is_last => self.state = State::Created,
+            (Op::Drop, Answer::Bucket(_)) => world.count("bucket dropped"),
+            (Op::Get, answer) => {
+                if matches!(answer.of_key(), Ok(KeyAnswer::Absent)) {
+                    world.violations.push(format!(
+                        "key {LEDGER}/{}: its put was acknowledged, but node {} finds no value at \
+                         {}",
+                        sent.key, told.node, world.now
+                    ));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let State::InUse(incarnation) = &self.state else {
+            return Vec::new();
+        };
+        let puts = self.puts_from(incarnation.first);
+        puts.map(|put| (LEDGER.to_owned(), put.key.clone()))
+            .collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let State::InUse(incarnation) = &self.state else {
+            return;
+        };
+        for i in members(world) {
+            let entry = world.slots[i].node.as_ref().and_then(entry_at);
+            let properties = entry.and_then(|entry| entry.properties);
+            if properties != incarnation.entry.properties {
+                let why = format!("at rest, node {i} has other properties of {LEDGER}");
+                world.violations.push(format!("{why}: {properties:?}"));
+            }
+        }
+        let found = export(world, LEDGER);
+        let mut lost = self.acknowledged(world);
+        lost.retain(|key| !found.contains(key));
+        if !lost.is_empty() {
+            let why = format!("acknowledged puts to {LEDGER} are lost: {lost:?}");
+            world.violations.push(why);
+        }
+        let is_new = |key: &String| self.puts_from(incarnation.first).any(|put| put.key == *key);
+        if let Some(key) = found.iter().find(|key| !is_new(key)) {
+            let why = format!("key {LEDGER}/{key}: it was dropped, and is there at rest");
+            world.violations.push(why);
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! The operator of the profile `lifecycle`. A cluster is founded with one to three nodes, and then
+//! gets a history: it grows, shrinks, replaces nodes and loses disks, while clients work.
+//!
+//! Every node starts from layout 1, as from the files of `quorate init` and `quorate admit`. The
+//! operator follows the documented procedures, so the checks of all workloads apply. In addition:
+//!
+//! - After the faults, the operator's last change is chosen and completes.
+//! - Before the faults, no planned change stops a linearizable bucket ([`Outage`]).
+
+mod disks;
+mod ledger;
+mod outage;
+mod plans;
+
+use self::disks::Disks;
+pub(super) use self::ledger::Ledger;
+pub(super) use self::outage::Outage;
+use self::plans::Planner;
+use super::*;
+
+/// The lowest caller id of the operator's requests.
+const CALLERS: u64 = 9 << CALLER_BITS;
+/// The number of nodes that a cluster can ever have. No id is used twice.
+const NODES_MAX: usize = 15;
+/// How long the operator and the clients work, in microseconds.
+pub(super) const WORK_US: u64 = 40_000_000;
+/// The latest start of the faults, in microseconds after the operator's start.
+const CALM_US_MAX: u64 = 25_000_000;
+/// How long after a recovery the cluster must be available again, in microseconds.
+const CALM_AFTER_US: u64 = 3_000_000;
+/// How often the operator looks at the cluster, in microseconds.
+const POLL_US: u64 = 100_000;
+/// The longest pause between two layout changes, in microseconds.
+const CHANGE_GAP_US_MAX: u64 = 1_500_000;
+/// How long the operator pauses a layout change, in microseconds. An [`Outage`] shows by then.
+const PAUSE_US: u64 = 5_000_000;
+/// Maximum time after healing until the last layout is chosen, in microseconds.
+const APPLY_US_MAX: u64 = 60_000_000;
+
+/// Draws the number of founders. All other nodes are spares.
+pub(in crate::world) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    let founders = stream(seed, 71).random_range(profile.nodes.0..=profile.nodes.1);
+    Profile {
+        nodes: (founders, founders),
+        spares: NODES_MAX - founders,
+        ..profile.clone()
+    }
+}
+
+/// The id of the node at this position of layout 1. In `lifecycle`, most clusters are founded in
+/// one region.
+pub(in crate::world) fn founder_id(seed: u64, profile: &Profile, position: usize) -> usize {
+    if profile.lifecycle && !seed.is_multiple_of(7) {
+        position * profile.regions
+    } else {
+        position
+    }
+}
+
+fn members_of(layout: &Layout) -> Vec<usize> {
+    let nodes = layout.nodes().iter();
+    nodes.map(|node| node.id.0 as usize).collect()
+}
+
+impl World {
+    /// Sets the limits of a seed, and removes the nodes that are not admitted yet.
+    pub(in crate::world) fn prepare_lifecycle(&mut self) {
+        let founders = members_of(&self.first_layout);
+        self.gone = (0..NODES_MAX).filter(|i| !founders.contains(i)).collect();
+        // A set may have a single replica.
+        self.n = 1;
+        // The operator pauses changes instead of throttling them.
+        self.bootstrap_bytes_per_second = 1 << 30;
+    }
+
+    /// Lets the operator repeat its last change in the healed cluster, until a layout is chosen.
+    pub(in crate::world) fn finish_lifecycle(&mut self) {
+        self.run_until(APPLY_US_MAX, POLL_US, |world| {
+            !world.needs(Need::TimeToApply)
+        });
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Node> {
+        self.slots.iter().filter_map(|slot| slot.node.as_ref())
+    }
+
+    fn all_installed_run(&self) -> bool {
+        self.running().count() == self.installed().len()
+    }
+
+    /// Whether a running node uses a layout with this node.
+    fn is_in_a_live_layout(&self, i: usize) -> bool {
+        let mut nodes = self.running();
+        nodes.any(|node| node.layouts().node(NodeId(i as u64)).is_some())
+    }
+}
+
+/// A change that the operator repeats until a layout of its version is chosen.
+struct Pending {
+    apply: ApplyLayout,
+    send_at: u64,
+    /// The caller id of the latest attempt.
+    caller: u64,
+    last_answer: Option<Answer>,
+}
+
+/// The operator.
+pub(super) struct Operator {
+    rng: ChaCha12Rng,
+    planner: Planner,
+    disks: Disks,
+    /// The latest layout that any node has used.
+    newest: Layout,
+    pending: Option<Pending>,
+    /// The latest version for which a proposal was sent and then given up. It may still be chosen.
+    abandoned_version: u64,
+    next_caller: u64,
+    /// The faults of the seed, until they begin.
+    faults: Option<Faults>,
+    /// When the operator began. `None` while it waits for the first buckets.
+    began_at: Option<u64>,
+    /// How long the operator works before the faults begin, in microseconds.
+    calm_us: u64,
+    change_at: u64,
+    resume_at: u64,
+}
+
+impl Operator {
+    pub(super) fn new(seed: u64, first: &Layout) -> Self {
+        let mut rng = stream(seed, 72);
+        Operator {
+            planner: Planner::new(seed, first),
+            disks: Disks::new(seed),
+            newest: first.clone(),
+            pending: None,
+            abandoned_version: 0,
+            next_caller: CALLERS,
+            faults: None,
+            began_at: None,
+            calm_us: rng.random_range(0..CALM_US_MAX),
+            change_at: 0,
+            resume_at: 0,
+            rng,
+        }
+    }
+
+    fn note_newest_layout(&mut self, world: &mut World) {
+        let layouts = world.running().map(|node| node.layouts().newest());
+        let newest = layouts.max_by_key(|layout| layout.version());
+        if let Some(newest) = newest.filter(|layout| layout.version() > self.newest.version()) {
+            self.newest = newest.clone();
+            self.planner.note_chosen(&self.newest);
+        }
+        let version = self.newest.version();
+        self.pending
+            .take_if(|pending| pending.apply.version <= version);
+    }
+
+    fn propose(&mut self, send_at: u64, apply: ApplyLayout) {
+        self.pending = Some(Pending {
+            apply,
+            send_at,
+            caller: 0,
+            last_answer: None,
+        });
+    }
+
+    fn send_pending(&mut self, world: &mut World) {
+        let Some(pending) = self.pending.as_mut().filter(|p| p.send_at <= world.now) else {
+            return;
+        };
+        let mut members = members_of(&self.newest);
+        members.retain(|i| world.running_epoch(*i).is_some());
+        if let Some(asked) = members.choose(&mut self.rng) {
+            self.next_caller += 1;
+            pending.caller = self.next_caller;
+            pending.send_at = world.now + patience_us(TIMEOUT_MS_MAX);
+            let request = Request::Apply(Box::new(pending.apply.clone()));
+            world.ask(*asked, pending.caller, within(TIMEOUT_MS_MAX), request);
+        }
+    }
+
+    /// Plans the next layout change. Sometimes it overtakes one that is in progress.
+    fn change_layout(&mut self, world: &mut World) {
+        let in_progress = world.running().map(|node| node.layouts().changes.len());
+        let in_progress = in_progress.max().unwrap_or(0);
+        if in_progress > 1 || (in_progress == 1 && !self.rng.random_bool(0.01)) {
+            return;
+        }
+        let may_lose_node = self.abandoned_version <= self.newest.version()
+            && world.no_change_is_left()
+            && self.rng.random_bool(0.15);
+        if may_lose_node
+            && let Some((lost, apply)) = self.planner.replace_dead(world, &self.newest, &self.disks)
+        {
+            self.disks.lose_node(world, lost);
+            return self.propose(world.now, apply);
+        }
+        let Some(apply) = self.planner.draw(world, &self.newest) else {
+            return;
+        };
+        let adds_region = |node: &NodeSpec| self.newest.regions().all(|old| old != node.region);
+        let gains_copies = !apply.alterations.is_empty() || apply.nodes.iter().any(adds_region);
+        let send_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
+        if self.rng.random_bool(if gains_copies { 0.3 } else { 0.1 }) {
+            self.resume_at = send_at + PAUSE_US;
+            world.set_throttle(members_of(&self.newest)[0], Some(0));
+        }
+        self.propose(send_at, apply);
+    }
+
+    fn resume_change(&mut self, world: &mut World) {
+        let is_paused = |slot: &Slot| {
+            let node = slot.node.as_ref();
+            node.is_some_and(|node| node.layouts().throttle.is_paused())
+        };
+        if self.resume_at <= world.now
+            && let Some(node) = world.slots.iter().position(is_paused)
+        {
+            self.resume_at = world.now + 5 * POLL_US;
+            world.set_throttle(node, None);
+        }
+    }
+
+    /// Stops the nodes that have left the cluster and delivered their hints.
+    fn stop_removed_nodes(&self, world: &mut World) {
+        for i in world.installed() {
+            let node = world.slots[i].node.as_ref();
+            if self.planner.has_been_member(i)
+                && !world.is_in_a_live_layout(i)
+                && world.all_installed_run()
+                && node.is_some_and(|node| node.pending_hints().is_empty())
+            {
+                world.crash(i, false);
+                world.gone.insert(i);
+                let is_founder = world.first_layout.node(NodeId(i as u64)).is_some();
+                let name = if is_founder {
+                    "founder removed"
+                } else {
+                    "node removed"
+                };
+                world.count(name);
+            }
+        }
+    }
+
+    fn work(&mut self, world: &mut World, elapsed_us: u64) {
+        if let Some(faults) = self.faults.take_if(|_| elapsed_us >= self.calm_us) {
+            world.faults = faults;
+            world.plan_accident();
+        }
+        self.stop_removed_nodes(world);
+        self.resume_change(world);
+        self.disks.step(world, &self.newest, self.pending.is_none());
+        if self.faults.is_none() || self.disks.is_busy() {
+            world.calm_from = world.now + CALM_AFTER_US;
+        }
+        if let Some(version) = self.disks.contested_version() {
+            self.abandoned_version = version;
+        } else if self.pending.is_some() {
+            self.change_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
+        } else if self.change_at <= world.now {
+            self.change_layout(world);
+        }
+    }
+}
+
+impl Workload for Operator {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    /// Holds back the faults, so that a cluster gets a history even if they allow no change.
+    fn start(&mut self, world: &mut World) {
+        let healthy = Faults {
+            os_durability: world.faults.os_durability,
+            parked_us_max: world.faults.parked_us_max,
+            region_delay_us: world.faults.region_delay_us,
+            ..Faults::none()
+        };
+        self.faults = Some(std::mem::replace(&mut world.faults, healthy));
+        world.plan(POLL_US, Happening::Begin(CALLERS, 0));
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        self.note_newest_layout(world);
+        if !world.healing && !world.needs(Need::TimeToCreate) {
+            let began_at = *self.began_at.get_or_insert(world.now);
+            self.work(world, world.now - began_at);
+        }
+        self.send_pending(world);
+        if !world.healing || self.pending.is_some() {
+            world.plan(POLL_US, Happening::Begin(CALLERS, client));
+        }
+    }
+
+    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
+        let Some(pending) = self.pending.as_mut().filter(|p| p.caller == told.caller) else {
+            return;
+        };
+        let is_impossible = matches!(told.answer, Answer::Refused(Refusal::Impossible(_)));
+        pending.send_at = world.now + 2 * POLL_US;
+        pending.last_answer = Some(told.answer);
+        if is_impossible && pending.apply.dead.is_empty() {
+            self.abandoned_version = pending.apply.version;
+            self.pending = None;
+            world.count("change rejected");
+        } else if is_impossible {
+            // A bucket was created since the plan. It has no data yet.
+            pending.apply.accept_loss = true;
+        }
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToApply && self.pending.is_some()
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if let Some(pending) = &self.pending {
+            world.violations.push(format!(
+                "the healed cluster chooses no layout of version {}: {:?}",
+                pending.apply.version, pending.last_answer
+            ));
+        }
+    }
+}
