@@ -23,6 +23,7 @@ mod dev;
 mod disaster;
 mod distance;
 mod exclusive;
+mod explicit_buckets;
 mod faults;
 mod followers;
 mod fsync;

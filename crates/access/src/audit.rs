@@ -27,6 +27,7 @@ fn changes(request: &Request) -> Vec<AuditedChange<'_>> {
             let action = match request.action {
                 BucketAction::Show => return Vec::new(),
                 BucketAction::Create(_) | BucketAction::Restore(_) => "create the bucket",
+                BucketAction::AutoCreateDatabase => "create the bucket automatically",
                 BucketAction::Set(_) | BucketAction::Update(_) => "change the bucket",
                 BucketAction::Drop => "drop the bucket",
                 BucketAction::Clear => "drop all data of the bucket",

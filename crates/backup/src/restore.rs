@@ -16,7 +16,9 @@ use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::Retries;
 use crate::verify::Damage;
-use crate::write::{StoredContent, change_crdt, create_bucket, missing_regions_remedy, restored};
+use crate::write::{
+    StoredContent, change_crdt, create_bucket, ensure_writable, missing_regions_remedy, restored,
+};
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -258,7 +260,9 @@ async fn prepare(
         )));
     }
     let Some(properties) = &bucket.properties else {
-        return Ok(Prepared::Ready(None));
+        let created = ensure_writable(client, name).await;
+        let created = created.map_err(Error::cluster(format!("cannot create '{name}'")));
+        return created.map(Prepared::Ready);
     };
     let created = create_bucket(client, name, properties).await;
     match created.map_err(Error::cluster(format!("cannot create '{name}'"))) {

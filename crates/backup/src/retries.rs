@@ -6,6 +6,9 @@ use quorate_protocol::{Backoff, BucketAction, BucketKind};
 /// How often a request is tried before it counts as failed. The pauses add up to about half a
 /// minute, which is longer than a node needs to restart.
 pub(crate) const ATTEMPTS_MAX: u32 = 20;
+/// How often a write is retried after "bucket not found". Its node may not have learned of the
+/// bucket's creation yet.
+const NOT_FOUND_RETRIES_MAX: u32 = 4;
 const BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 
 /// The retries of one request in a run that must not end because a node does.
@@ -50,6 +53,10 @@ impl Retries {
     /// After an unknown outcome, it allows a retry only in a bucket of kind register. There, a
     /// delayed duplicate can at most add a sibling. In other kinds, it could undo a later write.
     pub async fn wait_to_write(&mut self, error: &Error, client: &Client, bucket: &str) -> bool {
+        if error.refusal() == Some(Refusal::NotFound) && self.retries < NOT_FOUND_RETRIES_MAX {
+            tokio::time::sleep(BACKOFF.next(&mut self.retries)).await;
+            return true;
+        }
         if !error.may_have_happened() {
             return self.wait(error).await;
         }

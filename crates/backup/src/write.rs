@@ -413,6 +413,21 @@ pub async fn create_bucket(
     Ok((!is_same).then(|| format!("bucket '{name}' exists with other properties, and keeps them")))
 }
 
+/// Creates a bucket with the default properties if it rejects writes, because it was dropped or
+/// automatic creation is disabled. Returns a remark if it did.
+///
+/// # Errors
+/// Those of the client.
+pub async fn ensure_writable(client: &Client, name: &str) -> Result<Option<String>, Error> {
+    if describe(client, name).await?.accepts_writes {
+        return Ok(None);
+    }
+    create_bucket(client, name, &[]).await?;
+    Ok(Some(format!(
+        "created bucket '{name}' with the default properties"
+    )))
+}
+
 /// Says that a bucket was created, and whether its `n` differs from the one in `properties`.
 fn created_text(created: &BucketDescription, properties: &[(String, String)]) -> String {
     let (name, n) = (&created.name, created.n.to_string());

@@ -102,7 +102,8 @@ impl BucketDescription {
         &self.0.name
     }
 
-    /// Whether it was created. If not, all properties are the defaults of the cluster.
+    /// Whether it was created explicitly. If not, it has the cluster's default properties, except
+    /// for the kind of a Redis database.
     #[must_use]
     pub fn is_created(&self) -> bool {
         self.0.created
@@ -345,7 +346,8 @@ impl Bucket {
     }
 
     /// Drops the bucket with everything in it. The name can be used again at once, and a new bucket
-    /// of this name starts empty.
+    /// of this name starts empty. If the bucket was created explicitly, writes are rejected as
+    /// not found until it is created again.
     ///
     /// # Errors
     ///

@@ -354,6 +354,7 @@ mod tests {
                 version: 1,
                 properties: Some(Properties::default()),
                 superseded: None,
+                is_explicit: false,
             })),
             Refusal::DiskFull { free: 1, needed: 2 },
             Refusal::HintsFull { held: 2, limit: 1 },

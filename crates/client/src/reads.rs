@@ -38,7 +38,7 @@ async fn check_kind(draft: &Draft<Get>, wants_crdt: bool) -> Result<(), Error> {
         other => return Err(unexpected(&other, false)),
     };
     // A bucket that was never used has no values, and no kind yet.
-    if shown.created || shown.version > 0 {
+    if shown.has_fixed_kind() || shown.version > 0 {
         let is_crdt = shown
             .kind
             .parse()

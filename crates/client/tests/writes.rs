@@ -41,6 +41,7 @@ impl Node {
             generation: 0,
             version: 1,
             created: true,
+            accepts_writes: true,
             kind: if is_set { "set" } else { "register" }.to_owned(),
             n: 1,
             regions: None,

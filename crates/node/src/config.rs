@@ -51,6 +51,8 @@ pub struct BucketDefaults {
     pub dw: Quorum,
     /// Whether fallbacks may take the place of unreachable primaries.
     pub sloppy: bool,
+    /// Whether clients may write to such buckets.
+    pub auto_create: bool,
 }
 
 impl Default for BucketDefaults {
@@ -64,6 +66,7 @@ impl Default for BucketDefaults {
             pw: Quorum::Count(0),
             dw: Quorum::Count(0),
             sloppy: true,
+            auto_create: true,
         }
     }
 }

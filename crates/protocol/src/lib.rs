@@ -52,7 +52,7 @@ pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
     BucketRequest, CLUSTER_BUCKET, Consistency, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,
     PROPERTIES, Properties, PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX,
-    Superseded, matches_bucket_pattern,
+    Superseded, is_redis_database, matches_bucket_pattern,
 };
 pub use certificate_times::CertificateTimes;
 pub use certificates::{

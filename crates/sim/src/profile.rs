@@ -411,6 +411,9 @@ pub enum Mutant {
     /// A replica that knows of a bucket drop acknowledges writes to the dropped generation (against
     /// rule R11).
     ServeTheDropped,
+    /// The first write to a Redis database creates it explicitly, so it can override the bucket
+    /// that an operator has created (against decision 9).
+    OverrideExplicitBucket,
     /// Conditional writes take effect even if their conditions do not hold.
     IgnoreConditions,
     /// A listing asks one replica of each partition, regardless of `r`.

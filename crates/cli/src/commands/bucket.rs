@@ -320,7 +320,9 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     }
     table.add_row(["home", bucket.home.as_deref().unwrap_or("-")]);
     output::lines(&table.trim_fmt())?;
-    if !bucket.created {
+    if !bucket.accepts_writes {
+        output::remark("this bucket rejects writes until you run `quorate bucket create`");
+    } else if !bucket.created {
         output::remark("this bucket was not created explicitly: these are the cluster's defaults");
     }
     Ok(())

@@ -142,7 +142,7 @@ impl Export {
         let describe = async || {
             let bucket = client.bucket(name).manage(BucketAction::Show).await?;
             let is_superseded = quorate_protocol::Superseded::parse_name(name).is_some();
-            let exists = bucket.created || is_superseded || {
+            let exists = bucket.has_fixed_kind() || is_superseded || {
                 let keys = client.bucket(name).keys().limit(1);
                 let keys = keys.options(self.read.into_options(Options::default()));
                 !keys.timeout(self.timeout.timeout).await?.is_empty()

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, Limits, RedisStats, serve_redis};
-use quorate_protocol::Request;
+use quorate_gateway::{AccessRules, Backend as _, Limits, RedisStats, serve_redis};
+use quorate_protocol::{Answer, BucketAction, BucketRequest, Header, QuorumTimeout, Request};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -98,9 +98,6 @@ async fn clients_need_a_token_with_the_right_role() {
 
 #[tokio::test]
 async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
-    use quorate_gateway::Backend as _;
-    use quorate_protocol::{Answer, BucketAction, BucketRequest, Header, QuorumTimeout};
-
     let frontend = Frontend::start(false).await;
     let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
     let show = Request::Bucket(BucketRequest { bucket, action });
@@ -119,6 +116,42 @@ async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
     );
     let calls = frontend.store.calls();
     assert_eq!(calls.iter().filter(|(_, sent)| sent.is_write()).count(), 1);
+}
+
+/// A frontend whose node responds to every request that `redis-0` is not created.
+async fn without_database(accepts_writes: bool) -> Frontend {
+    let frontend = Frontend::start(false).await;
+    let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
+    let show = Request::Bucket(BucketRequest { bucket, action });
+    let Answer::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
+        panic!("the store shows every bucket");
+    };
+    (bucket.created, bucket.accepts_writes) = (false, accepts_writes);
+    frontend.store.script(Answer::Bucket(bucket));
+    frontend
+}
+
+/// A node with a replaced disk may not know that `redis-0` exists. An explicit creation by the
+/// frontend would compete with the real bucket, and could supersede it.
+#[tokio::test]
+async fn the_first_write_creates_its_database_only_automatically() {
+    let frontend = without_database(true).await;
+    frontend.ask("SET k v\r\nQUIT\r\n").await;
+    let calls = frontend.store.calls().into_iter();
+    let changes = calls.filter_map(|(_, sent)| match sent {
+        Request::Bucket(sent) if sent.action != BucketAction::Show => Some(sent.action),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(changes), [BucketAction::AutoCreateDatabase]);
+}
+
+#[tokio::test]
+async fn a_write_does_not_create_a_dropped_database() {
+    let frontend = without_database(false).await;
+    let replies = frontend.ask("SET k v\r\nQUIT\r\n").await;
+    assert!(replies.starts_with("-ERR bucket not found"), "{replies}");
+    let calls = frontend.store.calls();
+    assert!(!calls.iter().any(|(_, sent)| sent.is_write()), "{calls:?}");
 }
 
 #[tokio::test]

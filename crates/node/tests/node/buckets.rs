@@ -179,7 +179,6 @@ fn a_listing_during_a_drop_is_refused() {
 #[test]
 fn a_second_drop_starts_another_generation() {
     let mut c = Cluster::of(3).comparing_tables();
-    c.create_bucket();
     // The first drop reaches only its coordinator. That node then writes into the new generation.
     let first = c.ask(0, drop_bucket());
     c.wire.clear();
@@ -200,7 +199,6 @@ fn a_second_drop_starts_another_generation() {
 #[test]
 fn a_generation_is_not_used_before_its_entry_is_known() {
     let mut c = Cluster::of(3).comparing_tables();
-    c.create_bucket();
     c.store(0, put("k", "old").with(w(3)));
     c.ask(0, drop_bucket());
     c.wire.clear();

@@ -222,7 +222,6 @@ fn a_condition_is_checked_again_in_a_new_generation() {
     // that it exists must fail.
     let mut c = Cluster::of(3);
     let [first, second, _] = c.primaries("k");
-    c.create_bucket();
     c.store(first, put("k", "old").with(w(3)));
     let old = c.call(first, get("k")).dots();
     c.down(second, first);

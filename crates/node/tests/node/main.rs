@@ -27,6 +27,7 @@ mod exclusive;
 mod expired_data;
 mod expiry;
 mod explain;
+mod explicit_buckets;
 mod extensions;
 mod fairness;
 mod forwarding;

@@ -262,6 +262,7 @@ fn a_bucket_without_replicas_blocks_no_change_and_can_be_dropped() {
     assert_finishes(&mut c, &EU, 3);
 
     c.manage(0, BucketAction::Drop);
+    c.create_bucket();
     c.store(0, put(KEY, "v"));
     assert!(!concerns(&mut c).contains("'b'"));
 }

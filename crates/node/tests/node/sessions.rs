@@ -190,7 +190,6 @@ fn a_majority_confirms_a_delete_whose_tombstone_was_purged() {
 #[test]
 fn a_node_learns_of_a_missed_drop_from_a_session() {
     let mut c = Cluster::of(3);
-    c.create_bucket();
     let mut session = Session::default();
     c.store(0, put("k", "v").with(w(3)));
     c.down(0, 2);

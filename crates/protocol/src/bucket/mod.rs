@@ -5,6 +5,9 @@
 //! dropped. Nodes merge their tables entry by entry: the greater generation wins, then the greater
 //! version, then the greater properties. Nodes that receive changes in different orders therefore
 //! converge on the same table, and a node that was unreachable cannot bring back a dropped bucket.
+//!
+//! An explicit creation chooses a greater generation or version than an automatic one, so it wins
+//! the merge (decision 9).
 
 mod consistency;
 mod superseded;
@@ -53,6 +56,13 @@ pub fn matches_bucket_pattern(pattern: &str, bucket: &str) -> bool {
         Some(prefix) => bucket.starts_with(prefix),
         None => bucket == pattern,
     }
+}
+
+/// Whether this is the bucket name of a Redis database, such as `redis-0`.
+#[must_use]
+pub fn is_redis_database(bucket: &str) -> bool {
+    let number = bucket.strip_prefix("redis-");
+    number.is_some_and(|number| number.parse::<u16>().is_ok())
 }
 
 /// The data type of a bucket's values. It never changes within one generation of the bucket.
@@ -213,6 +223,10 @@ pub struct BucketEntry {
     pub name: String,
     /// The earlier generations that nodes keep. `None` if all of them are dropped.
     pub superseded: Option<Superseded>,
+    /// Whether a client has ever created a bucket of this name explicitly. Drops and merges keep
+    /// it, and it disables automatic creation. An entry with properties and without this flag is a
+    /// Redis database that was created automatically.
+    pub is_explicit: bool,
 }
 
 impl BucketEntry {
@@ -225,7 +239,14 @@ impl BucketEntry {
             properties: None,
             name: name.to_owned(),
             superseded: None,
+            is_explicit: false,
         }
+    }
+
+    /// Whether a client has created the bucket explicitly, and has not dropped it since.
+    #[must_use]
+    pub fn is_created(&self) -> bool {
+        self.is_explicit && self.properties.is_some()
     }
 
     /// Whether a client has created this generation of the bucket, or has written to it.
@@ -398,11 +419,17 @@ impl BucketDescription {
         self.kind == BucketKind::Register.name() && !self.consistency.is_linearizable()
     }
 
+    /// Whether it was created explicitly, or automatically as a Redis database.
+    #[must_use]
+    pub fn has_fixed_kind(&self) -> bool {
+        self.created || self.kind != BucketKind::default().name()
+    }
+
     /// Whether a backup or an export needs its properties. A bucket that was never created needs
     /// them if the set `default` was altered.
     #[must_use]
     pub fn has_own_properties(&self) -> bool {
-        self.created || self.regions.is_some() || self.n != DEFAULT_REPLICAS
+        self.has_fixed_kind() || self.regions.is_some() || self.n != DEFAULT_REPLICAS
     }
 
     /// The properties by name, in the form that [`PropertyChanges::set`] reads. Properties without
@@ -452,7 +479,8 @@ impl BucketDescription {
 pub struct BucketDocument<'a> {
     /// Its name.
     name: &'a str,
-    /// Whether a client created it. If not, all properties are the defaults.
+    /// Whether a client created it explicitly. If not, it has the default properties, except for
+    /// the kind of a Redis database.
     created: bool,
     /// The generation: starts at 0. A drop increases it, and a creation may.
     generation: u32,
@@ -549,7 +577,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
 pub enum BucketAction {
     /// Return its properties.
     Show,
-    /// Create the bucket with these properties. Rejected if it exists.
+    /// Create the bucket with these properties. Rejected if it was created explicitly before.
     Create(PropertyChanges),
     /// Change these properties. Rejected if the bucket was not created.
     Update(PropertyChanges),
@@ -563,6 +591,10 @@ pub enum BucketAction {
     /// Like `Create`, for a bucket from a backup or an export. The cluster may lack some of its
     /// regions, but not all.
     Restore(PropertyChanges),
+    /// Create a [Redis database](is_redis_database) automatically, for its first write. It never
+    /// overrides an explicit creation. Rejected if the bucket exists, or does not
+    /// [accept writes](BucketDescription::accepts_writes).
+    AutoCreateDatabase,
 }
 
 impl BucketAction {
@@ -593,7 +625,8 @@ pub struct BucketDescription {
     pub generation: u32,
     /// How often this generation was changed, including its first use.
     pub version: u64,
-    /// Whether a client created it. If not, all properties are the defaults.
+    /// Whether a client created it explicitly. If not, it has the default properties, except for
+    /// the kind of a Redis database.
     pub created: bool,
     /// The name of its [`BucketKind`]. It is a text, so that clients can also read the buckets of
     /// later versions, which may have more kinds.
@@ -638,4 +671,6 @@ pub struct BucketDescription {
     pub replica_set_id: ReplicaSetId,
     /// The home region, which has the write owners. `None` if the bucket has no replicas.
     pub home: Option<String>,
+    /// `false` if writes get "bucket not found" until a client creates the bucket explicitly.
+    pub accepts_writes: bool,
 }

@@ -69,7 +69,7 @@ impl BucketEntry {
     }
 
     /// Merges two entries of a bucket. The greater one wins, and keeps all generations of both that
-    /// neither has dropped.
+    /// neither has dropped. The result is explicit if either entry is.
     #[must_use]
     pub fn join(&self, other: &BucketEntry) -> BucketEntry {
         let winner = self.max(other);
@@ -90,6 +90,7 @@ impl BucketEntry {
                 dropped_before,
                 used: used.into_iter().collect(),
             }),
+            is_explicit: self.is_explicit || other.is_explicit,
             ..winner.clone()
         }
     }

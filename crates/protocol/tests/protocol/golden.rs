@@ -112,7 +112,6 @@ fn what_nodes_store_may_get_new_fields() {
     let longer = [&bytes[..1], &with_new_field(layout), others].concat();
     assert_eq!(LiveLayouts::decode(&longer).unwrap(), layouts);
 
-    // The last field must be set, because the encoding omits it otherwise.
     let superseded = Superseded {
         dropped_before: 0,
         used: vec![(0, None)],

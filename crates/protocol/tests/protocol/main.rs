@@ -3,6 +3,7 @@
 //! `allocation` is a program of its own, because it measures the memory of its process.
 
 mod about_certificates;
+mod bucket_entries;
 mod common;
 mod decoders;
 mod golden;

@@ -152,6 +152,9 @@ settings! {
         "the maximum size of a value; the same on all nodes";
     max_siblings: usize = size(1, 1024), Shared, default "64",
         "the maximum number of siblings after a put; the same on all nodes";
+    auto_create_buckets: bool = flag, Shared, default "true",
+        "whether clients may write to buckets that were not created explicitly; false is \
+         recommended for production; the same on all nodes";
     memory_bytes: Option<usize> = size_or_auto(MEMORY_BYTES_MIN), Shared, default "auto",
         "the memory of this node, from which the sizes of its caches and queues follow; auto: the \
          memory of the machine or the container, divided among the nodes of the machine";

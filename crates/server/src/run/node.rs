@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_causal::ContextKey;
 use quorate_gossip::Gossip;
-use quorate_node::{Config, Limits, Node, newest_level};
+use quorate_node::{BucketDefaults, Config, Limits, Node, newest_level};
 use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
 use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, Tuning};
@@ -382,7 +382,10 @@ fn core_config(checked: &Checked, unclean: bool) -> Config {
         me: checked.id,
         levels: levels(),
         secret: ContextKey::new(&checked.secret),
-        defaults: Default::default(),
+        defaults: BucketDefaults {
+            auto_create: config.auto_create_buckets,
+            ..Default::default()
+        },
         limits: Limits {
             value_bytes_max: config.value_bytes_max,
             max_siblings: config.max_siblings,

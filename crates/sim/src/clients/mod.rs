@@ -108,6 +108,8 @@ pub(crate) struct Client {
     listed: Vec<(String, ReadContext)>,
     /// Whether that listing had more than one page.
     has_turned: bool,
+    /// Whether the last answer was "bucket not found". The client then creates the bucket again.
+    lacks_bucket: bool,
     /// The number of values that the operation writes in addition to the first. Each of them counts
     /// as a put, and gets the next operation number.
     pub(crate) extra_values: u64,
@@ -131,6 +133,7 @@ impl Client {
             page: None,
             listed: Vec::new(),
             has_turned: false,
+            lacks_bucket: false,
             extra_values: 0,
             batch: Vec::new(),
         }
@@ -180,7 +183,8 @@ impl Client {
         let get = Request::Get(Get::new(BUCKET, key.clone(), options));
         self.page = None;
         self.extra_values = 0;
-        let regroups = mix.has_groups && (id == 0 || rng.random_bool(REGROUPS));
+        let lacks_bucket = std::mem::take(&mut self.lacks_bucket);
+        let regroups = mix.has_groups && (id == 0 || lacks_bucket || rng.random_bool(REGROUPS));
         let is_batch = mix.has_groups && mix.keys.len() > 1 && rng.random_bool(mix.batches);
         let (mut ttl_ms, mut expire) = (None, None);
         let (kind, seen, condition, request) = if regroups {
@@ -611,6 +615,8 @@ impl Client {
             Some(Answer::Bucket(bucket)) if bucket.version > 0 => Outcome::Fail,
             Some(Answer::Bucket(_) | Answer::Listed(_)) => Outcome::Ok,
             Some(Answer::Refused(refusal)) => {
+                self.lacks_bucket =
+                    op.kind != Kind::Drop && matches!(refusal, Refusal::NotFound(_));
                 // Of several conditions, the client does not know which one did not hold.
                 let conditions = batch.iter().filter(|op| op.condition.is_some()).count();
                 op.condition_failed = matches!(refusal, Refusal::ConditionFailed(_))

@@ -4,7 +4,8 @@
 use quorate_causal::Sibling;
 use quorate_crdt::{header_of, sole_value};
 use quorate_protocol::{
-    Action, BucketAction, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge, PropertyChanges,
+    Action, BucketAction, BucketKind, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge,
+    PropertyChanges,
 };
 use quorate_ring::ReplicaSet;
 use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _};
@@ -221,6 +222,11 @@ impl World {
             {
                 let initial = self.profile.copies * self.profile.regions as u8;
                 write.options.w = Some(Quorum::Count(initial / 2 + 1));
+            }
+            (Some(Mutant::OverrideExplicitBucket), Request::Bucket(request))
+                if request.action == BucketAction::AutoCreateDatabase =>
+            {
+                request.action = BucketAction::Create(of_kind(BucketKind::Redis));
             }
             (Some(mutant), Request::Bucket(request)) => {
                 if let BucketAction::Create(changes) = &mut request.action {

@@ -41,6 +41,12 @@ impl World {
         if self.disaster.is_some() {
             return;
         }
+        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let mut entries = nodes.flat_map(|node| node.inspect().buckets());
+        if entries.any(|entry| entry.name == BUCKET && entry.is_explicit && !entry.is_created()) {
+            // A client has dropped the bucket, so it rejects writes.
+            self.ask_and_wait(set_bucket(BUCKET, PropertyChanges::default()));
+        }
         let buckets = [
             (STOCK, BucketKind::Counter),
             (CARTS, BucketKind::Set),

@@ -35,6 +35,7 @@ test_mutants! {
     GreedyContext
     IgnoreBucketDrops
     ServeTheDropped
+    OverrideExplicitBucket
     IgnoreConditions
     ListOne
     ExtendTtl

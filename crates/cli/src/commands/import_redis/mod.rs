@@ -162,7 +162,8 @@ impl FromRedis {
             } else if has_keys && !self.overwrite {
                 "has keys already: --overwrite replaces the ones that differ"
             } else {
-                missing.extend((!shown.created).then_some(name));
+                let is_missing = shown.kind != kind || !shown.accepts_writes;
+                missing.extend(is_missing.then_some(name));
                 continue;
             };
             let why = format!("bucket '{name}' {why}. Nothing was written");

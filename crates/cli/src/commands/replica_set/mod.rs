@@ -249,6 +249,7 @@ pub(crate) mod tests {
             generation: 0,
             version: 1,
             created: true,
+            accepts_writes: true,
             kind: "register".to_owned(),
             n: named.set.n,
             regions: None,

@@ -125,7 +125,7 @@ async fn check_touch(
     let show = Request::Bucket(BucketRequest { bucket, action });
     match gateway.backend.call(header, show).await {
         // A bucket that was never used has no values, and no kind yet.
-        Answer::Bucket(shown) if shown.created || shown.version > 0 => {
+        Answer::Bucket(shown) if shown.has_fixed_kind() || shown.version > 0 => {
             let kind = shown.kind.parse().ok();
             check_route(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))
         }

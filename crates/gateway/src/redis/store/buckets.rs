@@ -3,9 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{
-    Answer, BucketAction, BucketKind, BucketRequest, PropertyChanges, Quorum, Refusal, Request,
-};
+use quorate_protocol::{Answer, BucketAction, BucketKind, BucketRequest, Quorum, Refusal, Request};
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
 
 use super::client::Store;
@@ -82,9 +80,16 @@ impl Store {
 
     async fn find_or_create_bucket(&self) -> Result<(), Error> {
         let (bucket, kind) = (self.caller.bucket(), BucketKind::Redis);
-        let shown = self.ask(BucketAction::Show).await;
-        if matches!(&shown, Answer::Bucket(shown) if shown.created && shown.kind == kind.name()) {
-            return Ok(());
+        match self.ask(BucketAction::Show).await {
+            Answer::Bucket(shown) if !shown.accepts_writes => {
+                let why = format!(
+                    "bucket not found: '{bucket}' was dropped, or auto_create_buckets is false; \
+                     run `quorate bucket create {bucket} --kind redis`"
+                );
+                return Err(Error::Unavailable(why.into()));
+            }
+            Answer::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
+            _ => {}
         }
         let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
         // An application begins with many connections.
@@ -97,15 +102,12 @@ impl Store {
         if self.is_created().load(Ordering::Relaxed) {
             return Ok(());
         }
-        let create = BucketAction::Create(PropertyChanges {
-            kind: Some(kind),
-            ..PropertyChanges::default()
-        });
         let until = Instant::now() + BUCKET_MAX;
         let answer = loop {
             let mut answer = self.ask(BucketAction::Show).await;
-            if matches!(&answer, Answer::Bucket(shown) if !shown.created) {
-                answer = self.ask(create.clone()).await;
+            if matches!(&answer, Answer::Bucket(shown) if !shown.has_fixed_kind()) {
+                // This node may have missed an explicit creation, which must take precedence.
+                answer = self.ask(BucketAction::AutoCreateDatabase).await;
             }
             match answer {
                 // If another node creates the bucket at the same time, neither of them knows

@@ -338,6 +338,7 @@ impl State {
                 generation: 0,
                 version: 1,
                 created: true,
+                accepts_writes: true,
                 kind: BucketKind::Register.to_string(),
                 n: 3,
                 regions: None,

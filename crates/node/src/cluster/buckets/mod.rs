@@ -27,6 +27,9 @@
 //! would then still be there after the second.
 //!
 //! *Invariant:* only a drop discards data. See [`superseded`] for generations that end otherwise.
+//!
+//! *Invariant:* automatic creation does not override an explicit bucket, or undo its drop. The
+//! generation numbers in [`superseded`] and [`BucketEntry::is_explicit`] ensure this in any merge.
 
 mod proposals;
 mod replica_sets;
@@ -69,6 +72,8 @@ pub(crate) struct Policy {
     pub(crate) ttl_ms: Option<u64>,
     /// Whether the table says that clients use the bucket ([`BucketEntry::is_in_use`]).
     pub(crate) is_in_use: bool,
+    /// Whether it was created explicitly, or may be created automatically.
+    pub(crate) accepts_writes: bool,
     /// Which of its keys are stored together.
     pub(crate) grouping: Grouping,
     /// Whether conditions hold within a region, and not in the whole cluster.
@@ -90,6 +95,28 @@ impl Policy {
 fn has_local_conditions(given: &Properties) -> bool {
     let is_local = given.local_conditions || rules_of(given.kind).properties().is_exclusive;
     is_local && !given.consistency.is_linearizable()
+}
+
+/// Whether clients may write to a bucket. The cluster's own bucket is never created explicitly.
+fn accepts_writes(entry: &BucketEntry, defaults: &BucketDefaults) -> bool {
+    if entry.is_explicit {
+        entry.properties.is_some()
+    } else {
+        defaults.auto_create || entry.name == CLUSTER_BUCKET
+    }
+}
+
+/// The error for a write to a bucket that does not accept writes.
+pub(crate) fn not_found(entry: &BucketEntry) -> Refusal {
+    let why = if entry.is_explicit {
+        "was dropped"
+    } else {
+        "was not created explicitly, and auto_create_buckets is false"
+    };
+    Refusal::NotFound(format!(
+        "bucket not found: '{}' {why}; create it with `quorate bucket create`",
+        entry.name
+    ))
 }
 
 #[derive(Debug)]
@@ -145,7 +172,8 @@ impl Buckets {
         stored: Vec<BucketEntry>,
     ) -> Result<Self, String> {
         let policy_of = |bucket: &str| -> Result<Arc<Policy>, String> {
-            let set = BucketEntry::implicit(bucket).replica_set(config.defaults.n);
+            let entry = BucketEntry::implicit(bucket);
+            let set = entry.replica_set(config.defaults.n);
             let set = set.map_err(|e| e.to_string())?;
             Ok(Arc::new(Policy {
                 kind: BucketKind::default(),
@@ -155,6 +183,7 @@ impl Buckets {
                 max_siblings: config.limits.max_siblings,
                 ttl_ms: None,
                 is_in_use: false,
+                accepts_writes: accepts_writes(&entry, &config.defaults),
                 grouping: Grouping::None,
                 local_conditions: false,
             }))
@@ -246,7 +275,8 @@ impl Buckets {
         })
     }
 
-    /// Returns this node's entry if the proposed one is too late. There are three cases:
+    /// Returns this node's entry if the proposed one is too late. There are four cases:
+    /// - The proposer does not know that the bucket was created explicitly.
     /// - The proposal would create a bucket that this node knows as created.
     /// - The proposal would begin a generation, and this node already knows that one or a later
     ///   one.
@@ -254,8 +284,13 @@ impl Buckets {
     ///   to a client.
     pub(crate) fn too_late(&self, proposed: &BucketEntry) -> Option<BucketEntry> {
         let now = self.entry(&proposed.name);
+        if now.is_explicit && !proposed.is_explicit {
+            return Some(now);
+        }
         let creates = proposed.version == 0 && proposed.superseded.is_some();
-        if creates && now.properties.is_some() && now.generation >= proposed.dropped_before() {
+        // An explicit creation supersedes an automatic one.
+        let exists = now.properties.is_some() && now.is_explicit == proposed.is_explicit;
+        if creates && exists && now.generation >= proposed.dropped_before() {
             return Some(now);
         }
         if !now.is_same_version(proposed)
@@ -401,7 +436,8 @@ impl Buckets {
             name: entry.name.clone(),
             generation: entry.generation,
             version: entry.version,
-            created: entry.properties.is_some(),
+            created: entry.is_created(),
+            accepts_writes: accepts_writes(entry, &self.defaults),
             kind: given.kind.name().to_owned(),
             replica_set: self.set_name(&set),
             replica_set_id: set.id(),
@@ -493,6 +529,7 @@ impl Buckets {
                 .map_or(self.max_siblings, |most| most as usize),
             ttl_ms: given.ttl_ms,
             is_in_use: entry.is_in_use(),
+            accepts_writes: accepts_writes(&entry, &self.defaults),
             grouping: Grouping::new(given.kind.name(), given.group_by.as_deref()),
             local_conditions: has_local_conditions(&given),
         };
@@ -543,6 +580,7 @@ fn quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
         pw: Quorum::Majority,
         dw: Quorum::Majority,
         sloppy: false,
+        auto_create: defaults.auto_create,
     };
     let defaults = if given.consistency.is_linearizable() {
         &majorities
@@ -557,5 +595,6 @@ fn quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
         pw: given.pw.unwrap_or(defaults.pw),
         dw: given.dw.unwrap_or(defaults.dw),
         sloppy: given.sloppy.unwrap_or(defaults.sloppy),
+        auto_create: defaults.auto_create,
     }
 }

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    BUCKETS_MAX, BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime,
-    Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, matches_bucket_pattern,
+    BUCKETS_MAX, BucketAction, BucketEntry, BucketKind, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,
+    Lifetime, Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, is_redis_database,
+    matches_bucket_pattern,
 };
 use quorate_ring::{NodeId, ReplicaSet};
 
-use super::{Buckets, Proposal, superseded};
+use super::{Buckets, Proposal, accepts_writes, not_found, superseded};
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
@@ -31,7 +32,18 @@ impl Buckets {
         let name = now.name.clone();
         let name = name.as_str();
         let is_known = now != BucketEntry::implicit(name);
-        let is_created = now.properties.is_some();
+        // An automatic Redis database can be updated and cleared. It can also be created, like any
+        // other bucket that exists only because of a write.
+        let is_created = match action {
+            BucketAction::Create(_) | BucketAction::Restore(_) | BucketAction::Set(_) => {
+                now.is_created()
+            }
+            _ => now.properties.is_some(),
+        };
+        let database = PropertyChanges {
+            kind: Some(BucketKind::Redis),
+            ..PropertyChanges::default()
+        };
         if is_created
             && matches!(
                 action,
@@ -58,7 +70,10 @@ impl Buckets {
                 )));
             }
             BucketAction::Drop | BucketAction::Clear => {
-                let Some(generation) = now.generation.checked_add(1) else {
+                // The drop of a Redis database must win a merge with a concurrent `FLUSHDB`.
+                let is_redis = now.properties.as_ref().map(|p| p.kind) == Some(BucketKind::Redis);
+                let step = 1 + u32::from(is_redis && *action == BucketAction::Drop);
+                let Some(generation) = now.generation.checked_add(step) else {
                     return Err(Refusal::Impossible(format!(
                         "bucket '{name}' was dropped too often to drop it again: use another name"
                     )));
@@ -69,17 +84,31 @@ impl Buckets {
                     properties: now.properties.filter(|_| *action == BucketAction::Clear),
                     name: now.name,
                     superseded: None,
+                    is_explicit: now.is_explicit,
                 };
                 return Ok(Proposal {
                     entry,
                     must_be_empty: false,
                 });
             }
-            BucketAction::Create(_) | BucketAction::Restore(_) if is_created => {
+            BucketAction::AutoCreateDatabase if !is_redis_database(name) => {
+                return Err(Refusal::Impossible(format!(
+                    "bucket '{name}' is not a Redis database: create it explicitly"
+                )));
+            }
+            BucketAction::AutoCreateDatabase if !accepts_writes(&now, &self.defaults) => {
+                return Err(not_found(&now));
+            }
+            BucketAction::Create(_)
+            | BucketAction::Restore(_)
+            | BucketAction::AutoCreateDatabase
+                if is_created =>
+            {
                 return Err(Refusal::ConditionFailed(format!(
                     "bucket '{name}' exists already: update it, or drop it first"
                 )));
             }
+            BucketAction::AutoCreateDatabase => (Properties::default(), &database),
             BucketAction::Create(changes)
             | BucketAction::Restore(changes)
             | BucketAction::Update(changes)
@@ -126,13 +155,23 @@ impl Buckets {
         let before = now.properties.clone().unwrap_or_default();
         let placement = self.check(&before, &next, layouts)?;
         let set_before = before.replica_set(self.defaults.n);
+        // In the current generation, this creation would lose to that of a Redis client.
+        let needs_generation = is_redis_database(name) && !now.is_in_use();
         let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
             && next.kind == before.kind
-            && next.group_by == before.group_by;
+            && next.group_by == before.group_by
+            && !needs_generation;
+        let is_explicit = match action {
+            BucketAction::AutoCreateDatabase => false,
+            // The drop of a superseded generation is retried as an empty update.
+            BucketAction::Update(_) => now.is_explicit || *changes != PropertyChanges::default(),
+            _ => true,
+        };
         let entry = if is_same {
             BucketEntry {
                 version: now.version + 1,
                 properties: Some(next),
+                is_explicit,
                 ..now
             }
         } else if is_created {
@@ -141,7 +180,7 @@ impl Buckets {
                  another name, or drop the bucket with its data first"
             )));
         } else {
-            superseded::create(&now, next, placement.set())?
+            superseded::create(&now, next, placement.set(), is_explicit)?
         };
         Ok(Proposal {
             entry,

@@ -13,23 +13,33 @@ use super::{Buckets, KnownBucket, NAMED_MAX};
 use crate::cluster::layouts::Layouts;
 
 /// A creation chooses one of this number of generations. With fewer, two different creations would
-/// share one more often. With more, a name could be created less than half a million times.
+/// share one more often. With more, a name could be created less than 460,000 times.
 const CHOICES: u32 = 8_192;
+/// What an automatic creation adds to the generation. A concurrent drop adds 1 or 2.
+const AUTOMATIC_STEP: u32 = 64;
+/// The least that an explicit creation adds. So it wins a merge with an automatic creation, even
+/// one that was followed by hundreds of `FLUSHDB`s.
+const EXPLICIT_STEP_MIN: u32 = 1_024;
 
 /// The entry that creates a bucket in a new generation, and supersedes the generation of `now`.
 ///
-/// The new number depends on a hash of the kind and placement. So concurrent creations share a
-/// generation if they agree on these, and otherwise keep their records apart.
+/// For an explicit creation, the new number depends on a hash of the kind and placement. So
+/// concurrent creations share a generation if they agree on these, and otherwise keep their records
+/// apart. All automatic creations agree.
 pub(super) fn create(
     now: &BucketEntry,
     properties: Properties,
     set: ReplicaSetId,
+    is_explicit: bool,
 ) -> Result<BucketEntry, Refusal> {
     let separator = properties.group_by.as_deref().unwrap_or_default();
     let hash = blake3::hash(format!("{} {} {separator}", set.0, properties.kind).as_bytes());
     let [high, low, ..] = *hash.as_bytes();
-    // A concurrent drop takes the step 1.
-    let step = 2 + u32::from(u16::from_be_bytes([high, low])) % CHOICES;
+    let step = if is_explicit {
+        EXPLICIT_STEP_MIN + u32::from(u16::from_be_bytes([high, low])) % CHOICES
+    } else {
+        AUTOMATIC_STEP
+    };
     let Some(generation) = now.generation.checked_add(step) else {
         return Err(Refusal::Impossible(format!(
             "bucket '{}' was dropped too often to create it again: use another name",
@@ -45,6 +55,7 @@ pub(super) fn create(
             dropped_before: now.dropped_before(),
             used: Vec::new(),
         }),
+        is_explicit,
     }))
 }
 
@@ -99,6 +110,7 @@ impl Buckets {
             let earlier = BucketEntry {
                 generation,
                 version,
+                is_explicit: properties.is_some(),
                 properties,
                 ..BucketEntry::implicit(&entry.name)
             };

@@ -65,6 +65,9 @@ impl Coordinator {
                 cx.buckets.check_may_name(set, &accepted.limited_to)?;
             }
         }
+        if request.action == BucketAction::AutoCreateDatabase {
+            check_level(cx, BucketKind::Redis)?;
+        }
         let now = cx.buckets.entry(&request.bucket);
         let generation = now.generation;
         if !request.action.drops_data() {
@@ -287,8 +290,10 @@ impl Coordinator {
         };
         let own = cx.buckets.entry(&request.bucket);
         let base = if (told.generation, told.version) >= (own.generation, own.version) {
+            let joined = own.join(&told);
             BucketEntry {
-                superseded: own.join(&told).superseded,
+                superseded: joined.superseded,
+                is_explicit: joined.is_explicit,
                 ..told
             }
         } else {

@@ -9,7 +9,7 @@ use quorate_protocol::{
     Action, Condition, Get, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
 };
 
-use crate::cluster::buckets::Policy;
+use crate::cluster::buckets::{Policy, not_found};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::read::state::Purpose;
@@ -374,6 +374,12 @@ fn action_of(
     {
         let why = format!("bucket '{}' was emptied since WATCH", target.bucket);
         return Err(Refusal::ConditionFailed(why));
+    }
+    if !target.policy.accepts_writes {
+        let reads = |one: &Operation| matches!(one, Operation::Redis(it) if it.only_reads());
+        if operations.is_empty() || !operations.iter().all(reads) {
+            return Err(not_found(&cx.buckets.entry(&target.bucket)));
+        }
     }
     if let Some(kind) = operations.first().and_then(Operation::kind_of_command)
         && !target.policy.values.has_commands

@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     /// What the nodes reported about requests, if they were configured to.
     pub(crate) own_replica: Vec<(usize, OwnReplicaStep)>,
     pub(crate) slow: Vec<(usize, SlowRequest)>,
-    pub(super) defaults: BucketDefaults,
+    pub(crate) defaults: BucketDefaults,
     pub(super) limits: Limits,
     pub(super) maintenance: bool,
     pub(super) starts: Vec<u8>,

@@ -2,8 +2,11 @@
 //!
 //! It drops nothing, and puts each key once. After convergence, every acknowledged put must be in
 //! its bucket, or in an earlier incarnation of it (a superseded generation) that the status names.
+//!
+//! It also races explicit and automatic creations of Redis databases. An acknowledged explicit
+//! creation must win.
 
-use quorate_protocol::{Action, NewValue, Superseded, Value};
+use quorate_protocol::{Action, NewValue, Superseded, Value, is_redis_database};
 
 use super::*;
 
@@ -18,14 +21,23 @@ pub(super) struct Creations {
     rng: ChaCha12Rng,
     copies: u8,
     log: Log<String>,
+    /// The number of requests so far, without those for Redis databases.
+    steps: usize,
+    /// The positions in the log of the explicit creations of Redis databases.
+    explicit: Vec<usize>,
 }
 
 impl Creations {
     /// Creates the client, if the seed has it.
     pub(super) fn draw(seed: u64, copies: u8) -> Option<Self> {
         let (mut rng, log) = (stream(seed, 23), Log::new(CALLERS));
-        rng.random_bool(0.2)
-            .then_some(Creations { rng, copies, log })
+        rng.random_bool(0.2).then_some(Creations {
+            rng,
+            copies,
+            log,
+            steps: 0,
+            explicit: Vec::new(),
+        })
     }
 
     fn properties(&mut self) -> PropertyChanges {
@@ -34,6 +46,51 @@ impl Creations {
             n: self.rng.random_bool(0.2).then_some(self.copies + 1),
             group_by: self.rng.random_bool(0.5).then(|| "-".to_owned()),
             ..PropertyChanges::default()
+        }
+    }
+
+    /// Creates a new Redis database explicitly and automatically, through two random nodes.
+    fn race_for_database(&mut self, world: &mut World) {
+        let bucket = format!("redis-{}", self.explicit.len());
+        let kind = BucketKind::ALL.choose(&mut self.rng).copied();
+        let changes = PropertyChanges {
+            kind,
+            w: Some(Quorum::All),
+            ..PropertyChanges::default()
+        };
+        let automatic = Request::Bucket(BucketRequest {
+            bucket: bucket.clone(),
+            action: BucketAction::AutoCreateDatabase,
+        });
+        self.explicit.push(self.log.sent.len());
+        for request in [set_bucket(&bucket, changes), automatic] {
+            let node = self.rng.random_range(0..world.slots.len());
+            let timeout_ms = draw_timeout_ms(&mut self.rng);
+            self.log.send(
+                world,
+                node,
+                timeout_ms,
+                String::new(),
+                bucket.clone(),
+                request,
+            );
+        }
+    }
+
+    /// Checks that each acknowledged explicit creation of a Redis database is still in effect.
+    fn check_databases(&self, world: &mut World) {
+        let nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let entries = Vec::from_iter(nodes.flat_map(|node| node.inspect().buckets()));
+        let creations = self.explicit.iter().map(|at| &self.log.sent[*at]);
+        for creation in creations.filter(|sent| sent.is_done()) {
+            let latest = entries.iter().filter(|e| e.name == creation.op).max();
+            let properties = latest.and_then(|entry| entry.properties.as_ref());
+            if properties.is_none_or(|properties| properties.w != Some(Quorum::All)) {
+                world.violations.push(format!(
+                    "the explicit creation of {} was acknowledged, and is overridden: {latest:?}",
+                    creation.op
+                ));
+            }
         }
     }
 }
@@ -70,11 +127,15 @@ impl Workload for Creations {
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
-        let sent = self.log.sent.len();
+        let sent = self.steps;
         if world.healing || sent == BUCKETS * REQUESTS {
             return;
         }
         let (bucket, step) = (format!("race-{}", sent / REQUESTS), sent % REQUESTS);
+        self.steps += 1;
+        if step % (REQUESTS / 2) == 0 {
+            self.race_for_database(world);
+        }
         let (key, request) = if step < 2 || step == REQUESTS / 2 {
             (String::new(), set_bucket(&bucket, self.properties()))
         } else {
@@ -115,13 +176,15 @@ impl Workload for Creations {
         if world.disaster.is_some() || !world.losses.is_empty() || !world.lost_disks.is_empty() {
             return;
         }
+        self.check_databases(world);
         let Some(Answer::Status(status)) = world.ask_and_wait(Request::Status) else {
             return world
                 .violations
                 .push("at rest, there is no status".to_owned());
         };
         let named = status.nodes.iter().flat_map(|node| &node.superseded);
-        let buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
+        let mut buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
+        buckets.retain(|bucket| !is_redis_database(bucket));
         let named = named.filter(|name| buckets.contains(Superseded::bucket_of(name)));
         let named = BTreeSet::from_iter(named);
         let superseded = Vec::from_iter(named.iter().flat_map(|name| export(world, name)));

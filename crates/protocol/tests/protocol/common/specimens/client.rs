@@ -125,6 +125,7 @@ fn described() -> BucketDescription {
         generation: 2,
         version: 5,
         created: true,
+        accepts_writes: true,
         kind: BucketKind::Register.to_string(),
         n: 3,
         regions: Some(vec![text("eu")]),
@@ -292,6 +293,10 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("bucket-set", of_bucket(BucketAction::Set(changes))),
         ("bucket-drop", of_bucket(BucketAction::Drop)),
         ("bucket-clear", of_bucket(BucketAction::Clear)),
+        (
+            "bucket-auto-create",
+            of_bucket(BucketAction::AutoCreateDatabase),
+        ),
         ("buckets", Request::Buckets),
         ("status", Request::Status),
         ("repair", Request::Repair(Repair { partition: 255 })),

@@ -69,6 +69,7 @@ fn header() -> Header {
 fn entry() -> BucketEntry {
     BucketEntry {
         superseded: None,
+        is_explicit: true,
         generation: 2,
         version: 5,
         properties: Some(Properties {

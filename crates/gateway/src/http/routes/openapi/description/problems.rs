@@ -27,14 +27,14 @@ macro_rules! problems {
 // All of them also get `INPUT_CHECKS`, and all except `GetReadiness` get `CLIENT_CHECKS`.
 problems! {
     GetKey: 404 412 416 504 507;
-    PutKey: 408 409 412 413 415 504 507;
-    DeleteKey: 412 504;
+    PutKey: 404 408 409 412 413 415 504 507;
+    DeleteKey: 404 412 504;
     SetTtl: 404 504 507;
     ListKeys: 504;
-    ExecuteBatch: 408 409 412 413 415 504 507;
+    ExecuteBatch: 404 408 409 412 413 415 504 507;
     GetTypedValue: 404 412 504 507;
-    ChangeTypedValue: 408 409 412 413 415 504 507;
-    DeleteTypedValue: 412 504;
+    ChangeTypedValue: 404 408 409 412 413 415 504 507;
+    DeleteTypedValue: 404 412 504;
     ListBuckets: 504;
     GetBucket: 504;
     PutBucket: 404 408 409 412 413 415 504;

@@ -1,0 +1,54 @@
+//! The merge of bucket entries is a join, so bucket tables converge in any order.
+
+use quorate_protocol::{BucketEntry, BucketKind, Properties, Superseded};
+
+/// Entries of one name after first writes, creations, flushes and drops.
+fn entries() -> Vec<BucketEntry> {
+    let (register, redis) = (Some(BucketKind::Register), Some(BucketKind::Redis));
+    let mut entries = Vec::new();
+    for (generation, version, kind, dropped_before) in [
+        (0, 0, None, 0),
+        (0, 1, None, 0),
+        (0, 1, register, 0),
+        (1, 0, None, 1),
+        (1, 1, None, 1),
+        (64, 0, redis, 0),
+        (64, 1, redis, 0),
+        (65, 0, redis, 65),
+        (66, 0, None, 66),
+        (2_000, 0, redis, 0),
+        (3_000, 0, register, 1),
+    ] {
+        entries.extend([false, true].map(|is_explicit| BucketEntry {
+            generation,
+            version,
+            properties: kind.map(|kind| Properties {
+                kind,
+                ..Properties::default()
+            }),
+            superseded: (dropped_before < generation).then(|| Superseded {
+                dropped_before,
+                used: Vec::new(),
+            }),
+            is_explicit,
+            ..BucketEntry::implicit("redis-0")
+        }));
+    }
+    entries
+}
+
+#[test]
+fn the_merge_is_commutative_associative_and_idempotent() {
+    let entries = entries();
+    for a in &entries {
+        assert_eq!(a.join(a), *a);
+        for b in &entries {
+            let both = a.join(b);
+            assert_eq!(both, b.join(a));
+            assert_eq!(both.is_explicit, a.is_explicit || b.is_explicit);
+            for c in &entries {
+                assert_eq!(both.join(c), a.join(&b.join(c)), "{a:?}\n{b:?}\n{c:?}");
+            }
+        }
+    }
+}
