@@ -1,6 +1,7 @@
 //! Stray writes between a drop and a restore, and the setting `auto_create_buckets`.
 
-use quorate_tests::{BOUND, Cluster, RedisClient, http};
+use quorate_tests::judgement::BOUND;
+use quorate_tests::{Cluster, RedisClient, http};
 
 use crate::common::start_redis;
 

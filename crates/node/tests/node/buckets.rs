@@ -463,6 +463,7 @@ fn a_change_from_an_old_generation_does_not_drop_the_new_one() {
     c.call_and_wait(0, create(five.clone()));
     c.close_links(4);
     c.manage(0, BucketAction::Drop);
+    c.create_bucket();
     c.store(0, put("k", "v"));
     c.open_links(4);
     c.wire.clear();

@@ -31,7 +31,8 @@ fn set(key: &str) -> Request {
 }
 
 fn assert_written(c: &mut Cluster, at: usize, write: Request) {
-    assert_matches!(c.call_and_wait(at, write), Answer::Keys(_));
+    let answer = c.call_and_wait(at, write);
+    assert_matches!(answer, Answer::Keys(_) | Answer::FencedKeys { .. });
 }
 
 fn assert_not_found(c: &mut Cluster, at: usize, write: Request) {
@@ -60,6 +61,7 @@ fn disable_auto_creation(c: &mut Cluster) {
     for at in 0..3 {
         c.reboot(at);
     }
+    c.pass_on_clocks(SECOND);
     c.run_for(10 * SECOND);
 }
 

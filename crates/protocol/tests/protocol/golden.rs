@@ -192,7 +192,7 @@ variants! {
     Message: Request Answer Replica Reply Abandon;
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify;
     Action: Put Delete Change Expire;
-    BucketAction: Show Create Update Set Drop Clear Restore;
+    BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
     Answer: Keys Described QuorumTimeout Refused Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended FencedKeys;
     KeyAnswer: Written Found Absent Replies;
