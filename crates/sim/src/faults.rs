@@ -208,6 +208,8 @@ impl Faults {
         let mut faults = Faults::draw(&ordinary, rng);
         let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
         faults.accidents.retain(|one| !losses.contains(one));
+        // With more losses, the layout would rarely change.
+        faults.layouts_loss /= 2.0;
         faults.region_delay_us = [1_000, 10_000, 60_000][rng.random_range(0..3)];
         faults
     }

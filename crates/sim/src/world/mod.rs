@@ -254,8 +254,8 @@ pub(crate) struct World {
     applied_at: u64,
     /// The nodes that do not start: they are permanently lost, removed, or not admitted yet.
     gone: BTreeSet<usize>,
-    /// A node with a replaced disk, and until when clients prefer it.
-    preferred: Option<(usize, u64)>,
+    /// The node whose disk was replaced last.
+    replaced: Option<lifecycle::Replaced>,
     /// In the profile `lifecycle`, requests that begin from this time on meet only planned changes.
     calm_from: u64,
     /// The time at which these nodes were lost, and the keys that were lost with them.
@@ -437,7 +437,7 @@ impl World {
             restarted: None,
             applied_at: 0,
             gone: BTreeSet::new(),
-            preferred: None,
+            replaced: None,
             calm_from: 0,
             disaster: None,
             n,

@@ -29,11 +29,12 @@ impl World {
             .collect()
     }
 
-    /// The nodes among which clients choose. A preferred node gets half of the requests.
+    /// The nodes among which clients choose. A node that has just started with another disk gets
+    /// half of the requests.
     pub(super) fn client_nodes(&self) -> Vec<usize> {
         let mut nodes = self.installed();
-        if let Some((node, _)) = self.preferred.filter(|(_, until)| self.now < *until) {
-            nodes.extend(vec![node; nodes.len()]);
+        if let Some(replaced) = self.replaced.filter(|one| one.is_starting(self.now)) {
+            nodes.extend(vec![replaced.node; nodes.len()]);
         }
         nodes
     }

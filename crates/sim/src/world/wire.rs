@@ -103,6 +103,13 @@ impl World {
             if is_about_layouts && self.faults.has_zombies && self.unaware_dead.contains(&to) {
                 continue;
             }
+            if is_about_layouts
+                && self
+                    .replaced
+                    .is_some_and(|one| one.misses_layouts(to, self.now))
+            {
+                continue;
+            }
             let Some(merge_delay) = self.delay_of_merge(&message) else {
                 continue;
             };

@@ -6,6 +6,8 @@
 //! - If a seed restores old copies, it always does so on the same node. Deleted values could
 //!   otherwise return.
 
+use std::ops::Range;
+
 use quorate_ring::{Partition, ReplicaSet};
 
 use super::plans::reweight;
@@ -15,8 +17,11 @@ use super::*;
 const LOSS_GAP_US_MAX: u64 = 8_000_000;
 /// The longest time for which a node is down while its disk is replaced, in microseconds.
 const DOWN_US_MAX: u64 = 2_000_000;
-/// How long clients prefer a node after its start with another disk, in microseconds.
-const PREFERRED_US: u64 = 1_000_000;
+/// The time after a node's start with another disk at which clients and faults aim, in
+/// microseconds.
+const STARTING_US: u64 = 1_500_000;
+/// The time of the first loss is in this range, in microseconds. The cluster grows before.
+const FIRST_LOSS_US: Range<u64> = 2_000_000..20_000_000;
 /// The duration of each stage of a [`Contest`], in microseconds.
 const STAGE_US: u64 = 1_500_000;
 
@@ -26,6 +31,26 @@ enum Mode {
     Intact,
     Wiped,
     Restored,
+}
+
+/// A node that starts with another disk.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::world) struct Replaced {
+    pub(in crate::world) node: usize,
+    starts_at: u64,
+    /// Whether it gets all messages at first, except those about layouts.
+    has_late_layouts: bool,
+}
+
+impl Replaced {
+    pub(in crate::world) fn is_starting(self, now: u64) -> bool {
+        (self.starts_at..self.starts_at + STARTING_US).contains(&now)
+    }
+
+    /// Whether a message about layouts is lost on its way to this node.
+    pub(in crate::world) fn misses_layouts(self, to: usize, now: u64) -> bool {
+        self.has_late_layouts && self.node == to && self.is_starting(now)
+    }
 }
 
 /// Two operators apply different layouts of one version, on the two sides of a partition. One node
@@ -126,7 +151,7 @@ impl Disks {
             mode,
             recovering: None,
             contest: None,
-            loss_at: rng.random_range(0..2 * LOSS_GAP_US_MAX),
+            loss_at: rng.random_range(FIRST_LOSS_US),
             rng,
         }
     }
@@ -185,7 +210,11 @@ impl Disks {
         slot.unclean = copy.is_some();
         slot.disk = copy.unwrap_or_default();
         world.count(name);
-        world.preferred = Some((i, world.now + down_us + PREFERRED_US));
+        world.replaced = Some(Replaced {
+            node: i,
+            starts_at: world.now + down_us,
+            has_late_layouts: down_us > 0 && self.rng.random_bool(0.5),
+        });
         world.plan(down_us, Happening::Start(i));
     }
 
@@ -207,8 +236,8 @@ impl Disks {
         self.contest = Some(contest);
     }
 
-    /// Takes the next step. `is_idle` says that the operator is not applying a layout.
-    pub(super) fn step(&mut self, world: &mut World, newest: &Layout, is_idle: bool) {
+    /// Notes a recovery, and takes the next step that is due.
+    pub(super) fn step(&mut self, world: &mut World, newest: &Layout) {
         self.recovering.take_if(|i| {
             let has_left = world.all_installed_run() && !world.is_in_a_live_layout(*i);
             has_left || has_recovered(world, *i, newest)
@@ -226,23 +255,37 @@ impl Disks {
         if self.mode == Mode::Intact || self.is_busy() || world.now < self.loss_at {
             return;
         }
-        // A node of an older live layout is leaving, or is a founder whom a new node still expects.
+        // The victim may be joining or leaving.
         let layouts = world.layouts();
         let layout = layouts.choose(&mut self.rng).expect("there is a layout");
         let members = members_of(layout);
-        let victim = *members.choose(&mut self.rng).expect("a layout has nodes");
+        // Founders are the most dangerous victims, because layout 1 gives them replicas.
+        let is_founder = |i: &usize| world.first_layout.node(NodeId(*i as u64)).is_some();
+        let weight = |i: &usize| if is_founder(i) { 4 } else { 1 };
+        let victim = members.choose_weighted(&mut self.rng, weight);
+        let victim = *victim.expect("a layout has nodes");
         let lacks_copy = self.mode == Mode::Restored && world.slots[victim].copy.is_none();
         if lacks_copy || !self.may_lose(world, victim) {
             self.loss_at = world.now + self.rng.random_range(0..10 * POLL_US);
             return;
         }
         self.loss_at = world.now + self.rng.random_range(0..LOSS_GAP_US_MAX);
-        let may_contest = is_idle && world.no_change_is_left() && members.len() >= 3;
-        if may_contest && self.rng.random_bool(0.5) {
-            self.contest = Some(Contest::begin(world, newest, victim));
-        } else {
-            let down_us = self.rng.random_range(0..DOWN_US_MAX);
-            self.replace(world, victim, down_us);
+        let down_us = self.rng.random_range(0..DOWN_US_MAX);
+        self.replace(world, victim, down_us);
+        if self.rng.random_bool(0.25) {
+            let side = Vec::from_iter((0..NODES_MAX).map(|i| i == victim));
+            world.network.split(&side);
+            world.plan(down_us + STARTING_US, Happening::Heal);
         }
+    }
+
+    /// Begins a [`Contest`] for the next layout, if possible. Returns whether it did.
+    pub(super) fn begin_contest(&mut self, world: &mut World, newest: &Layout) -> bool {
+        let members = members_of(newest);
+        let voter = *members.choose(&mut self.rng).expect("a layout has nodes");
+        if self.mode == Mode::Wiped && members.len() >= 3 && self.may_lose(world, voter) {
+            self.contest = Some(Contest::begin(world, newest, voter));
+        }
+        self.contest.is_some()
     }
 }

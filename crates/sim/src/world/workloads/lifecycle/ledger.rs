@@ -35,7 +35,7 @@ enum State {
     Resetting,
     /// A creation was acknowledged, but some members may not have stored it.
     Created,
-    InUse(Incarnation),
+    InUse(Box<Incarnation>),
 }
 
 struct Incarnation {
@@ -159,11 +159,11 @@ impl Ledger {
         }
         let (op, action) = match entry.filter(BucketEntry::is_in_use) {
             Some(entry) if matches!(self.state, State::Created) => {
-                self.state = State::InUse(Incarnation {
+                self.state = State::InUse(Box::new(Incarnation {
                     entry,
                     first: self.log.sent.len(),
                     ends_at: world.now + self.rng.random_range(0..USE_US_MAX),
-                });
+                }));
                 return;
             }
             Some(_) => (Op::Drop, BucketAction::Drop),

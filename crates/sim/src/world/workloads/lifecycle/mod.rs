@@ -13,6 +13,7 @@ mod outage;
 mod plans;
 
 use self::disks::Disks;
+pub(in crate::world) use self::disks::Replaced;
 pub(super) use self::ledger::Ledger;
 pub(super) use self::outage::Outage;
 use self::plans::Planner;
@@ -25,13 +26,13 @@ const NODES_MAX: usize = 15;
 /// How long the operator and the clients work, in microseconds.
 pub(super) const WORK_US: u64 = 40_000_000;
 /// The latest start of the faults, in microseconds after the operator's start.
-const CALM_US_MAX: u64 = 25_000_000;
+const CALM_US_MAX: u64 = 30_000_000;
 /// How long after a recovery the cluster must be available again, in microseconds.
 const CALM_AFTER_US: u64 = 3_000_000;
 /// How often the operator looks at the cluster, in microseconds.
 const POLL_US: u64 = 100_000;
 /// The longest pause between two layout changes, in microseconds.
-const CHANGE_GAP_US_MAX: u64 = 1_500_000;
+const CHANGE_GAP_US_MAX: u64 = 700_000;
 /// How long the operator pauses a layout change, in microseconds. An [`Outage`] shows by then.
 const PAUSE_US: u64 = 5_000_000;
 /// Maximum time after healing until the last layout is chosen, in microseconds.
@@ -187,10 +188,14 @@ impl Operator {
         if in_progress > 1 || (in_progress == 1 && !self.rng.random_bool(0.01)) {
             return;
         }
-        let may_lose_node = self.abandoned_version <= self.newest.version()
-            && world.no_change_is_left()
-            && self.rng.random_bool(0.15);
-        if may_lose_node
+        let is_settled =
+            self.abandoned_version <= self.newest.version() && world.no_change_is_left();
+        if is_settled && self.rng.random_bool(0.1) && self.disks.begin_contest(world, &self.newest)
+        {
+            return;
+        }
+        if is_settled
+            && self.rng.random_bool(0.15)
             && let Some((lost, apply)) = self.planner.replace_dead(world, &self.newest, &self.disks)
         {
             self.disks.lose_node(world, lost);
@@ -199,10 +204,10 @@ impl Operator {
         let Some(apply) = self.planner.draw(world, &self.newest) else {
             return;
         };
-        let adds_region = |node: &NodeSpec| self.newest.regions().all(|old| old != node.region);
-        let gains_copies = !apply.alterations.is_empty() || apply.nodes.iter().any(adds_region);
+        // Such a change needs the votes of nodes that are still bootstrapping.
+        let doubles = apply.nodes.len() >= 2 * self.newest.nodes().len();
         let send_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
-        if self.rng.random_bool(if gains_copies { 0.3 } else { 0.1 }) {
+        if self.rng.random_bool(if doubles { 0.5 } else { 0.1 }) {
             self.resume_at = send_at + PAUSE_US;
             world.set_throttle(members_of(&self.newest)[0], Some(0));
         }
@@ -251,7 +256,7 @@ impl Operator {
         }
         self.stop_removed_nodes(world);
         self.resume_change(world);
-        self.disks.step(world, &self.newest, self.pending.is_none());
+        self.disks.step(world, &self.newest);
         if self.faults.is_none() || self.disks.is_busy() {
             world.calm_from = world.now + CALM_AFTER_US;
         }

@@ -434,7 +434,7 @@ impl Workload for Linearizable {
     /// Holds back the faults and the restarts, because a creation needs all nodes.
     fn start(&mut self, world: &mut World) {
         if world.profile.lifecycle {
-            self.copies = self.rng.random_bool(0.3).then_some(1);
+            self.copies = self.rng.random_bool(0.4).then_some(1);
             return world.plan(CREATE_US, Happening::Begin(CALLERS, OPERATOR));
         }
         let healthy = Faults {
