@@ -257,3 +257,80 @@ fn a_restore_takes_the_latest_backup_up_to_a_time() {
     let found = cluster.ok(&["get", "old", "ada"]);
     assert_eq!(found.text().trim(), "second");
 }
+
+#[test]
+#[ignore = "waits for half a minute of retries"]
+fn with_a_node_down_a_bucket_fails_alone() {
+    let mut cluster = Cluster::init(3);
+    let [manual, scheduled] = ["manual", "scheduled"].map(|name| {
+        let place = cluster.dir().join(name);
+        fs::create_dir(&place).expect("a new directory");
+        place.display().to_string()
+    });
+    cluster.start_all_with(|_, server| {
+        server
+            .env("QUORATE_BACKUP_TO", &scheduled)
+            .env("QUORATE_BACKUP_INTERVAL", "3s");
+    });
+    let cli = |cluster: &Cluster, code, line: &str| {
+        let done = cluster.cli(&Vec::from_iter(line.split(' '))).expect(code);
+        println!("$ quorate {line}\n{}{}", done.stderr, done.text());
+        done
+    };
+    for line in [
+        "bucket create cache --n 1",
+        "bucket create locks --consistency linearizable",
+        "bucket create strict --pr all",
+        "put carts ada milk",
+        "put locks job ada",
+    ] {
+        let _ = cli(&cluster, 0, line);
+    }
+    let create = format!("backup create --to {manual}");
+    let first = cli(&cluster, 0, &format!("{create} -o json")).json();
+    let first = first["time"].as_str().expect("a time");
+
+    cluster.kill_node(3);
+    let partial = cli(&cluster, 1, &create);
+    assert!(partial.text().starts_with("partial backup"), "{partial:?}");
+    let from =
+        |code, command: &str| cli(&cluster, code, &format!("backup {command} --from {manual}"));
+    let _ = from(0, "prune --keep 1d");
+    for shown in [from(0, "list"), from(1, "verify")] {
+        let text = shown.text();
+        assert!(text.contains("complete"), "{text}");
+        assert!(text.contains("partial, lacks cache, strict"), "{text}");
+    }
+    for shown in [from(0, "list -o json"), from(1, "verify -o json")] {
+        assert_eq!(shown.json()["backups"][1]["partial"], true);
+    }
+
+    for bucket in ["carts", "locks"] {
+        let _ = cli(
+            &cluster,
+            0,
+            &format!("bucket delete {bucket} --confirm {bucket}"),
+        );
+    }
+    let restored = from(1, "restore");
+    for bucket in ["cache", "strict"] {
+        let left_out = format!("left out bucket '{bucket}'");
+        assert!(partial.stderr.contains(&left_out), "{partial:?}");
+        let hint = format!("--at {first} --bucket '{bucket}'");
+        assert!(restored.stderr.contains(&hint), "{restored:?}");
+    }
+    // A linearizable bucket cannot be created while a node is down.
+    assert!(
+        restored.stderr.contains("left out bucket 'locks'"),
+        "{restored:?}"
+    );
+    assert_eq!(cli(&cluster, 0, "get carts ada").text().trim(), "milk");
+
+    // The node that did not make the scheduled backup reports it, too.
+    let missing = |node| cluster.metric(node, "quorate_backup_missing_buckets");
+    let is_reported = || missing(1) == Some(2) && missing(2) == Some(2);
+    assert!(wait_until(2 * BOUND, is_reported));
+    let warning = "the latest backup is partial, because 'cache', 'strict'";
+    let is_shown = || cluster.cli(&["status"]).text().contains(warning);
+    assert!(wait_until(BOUND, is_shown));
+}

@@ -204,11 +204,15 @@ fn a_bucket_of_a_lost_region_fails_until_the_region_returns() {
     let status = cluster.cli(&["status"]);
     assert_says(status.text(), "! Bucket 'american' has no replicas");
 
-    // A new backup keeps the lost bucket. A restore leaves it out, and restores the others.
-    assert_says(&run(&cluster, 0, &backup), "has it as the previous one");
+    // A new backup lacks the lost bucket. A restore names the backup that has it.
+    assert_says(&run(&cluster, 1, &backup), "left out bucket 'american'");
     drop_buckets(&cluster, &["other", "redis-0"]);
     let restore = format!("backup restore --from {backups}");
-    assert_says(&run(&cluster, 1, &restore), "left out bucket 'american'");
+    let said = run(&cluster, 1, &restore);
+    assert_says(&said, "lacks bucket 'american'");
+    let (_, hint) = said.split_once("--at ").unwrap();
+    let (time, _) = hint.split_once(' ').unwrap();
+    let restore = format!("{restore} --at {time}");
     assert_has(&cluster, 1, "other", "v");
 
     let file = cluster.admit_as(3, &["--region", "us"]);

@@ -11,8 +11,8 @@ use quorate_ring::{Alteration, Replication};
 use quorate_testing::Cluster;
 
 use crate::{
-    CreateOptions, Error, Key, Manifest, Progress, Repository, RestoreOptions, create,
-    create_bucket, missing_regions_remedy, restore,
+    CreateOptions, Key, Manifest, Progress, Repository, RestoreOptions, create, create_bucket,
+    missing_regions_remedy, restore,
 };
 
 const REGIONS: [&str; 2] = ["eu", "us"];
@@ -63,10 +63,14 @@ impl Backup {
     }
 
     /// Restores the only bucket, and returns its properties.
-    async fn restore(&self, client: &Client) -> Result<BucketDescription, Error> {
+    async fn restore(&self, client: &Client) -> Result<BucketDescription, String> {
         let (options, progress) = (RestoreOptions::default(), Progress::default());
         let (repository, manifest) = (&self.repository, &self.manifest);
-        let restored = restore(client, repository, manifest, &options, &progress).await?;
+        let restored = restore(client, repository, manifest, &options, &progress).await;
+        let mut restored = restored.unwrap();
+        if let Some(why) = restored.left_out.remove("b") {
+            return Err(why);
+        }
         assert_eq!(restored.keys, 1);
         Ok(client.bucket("b").manage(BucketAction::Show).await.unwrap())
     }
@@ -96,7 +100,7 @@ async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
     other.ensure().await.unwrap();
     // The regions of the backup count, even if they are the defaults of the cluster.
     alter(&new, "default", &["eu"]).await;
-    let error = in_eu.restore(&new).await.unwrap_err().to_string();
+    let error = in_eu.restore(&new).await.unwrap_err();
     assert!(error.contains("--replica-set SET"), "{error}");
 
     alter(&new, "shop", &["eu"]).await;

@@ -1,6 +1,6 @@
 //! Makes a backup.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
-use crate::file::{Change, RunWriter};
+use crate::file::RunWriter;
 use crate::manifest::{BackedUpBucket, COMPLETE, DATA, FileInfo, Manifest, Position, UNFINISHED};
 use crate::merge::{BackedUpKey, Merged};
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
-use crate::read::{ClusterReader, KeyUpdate, KeyVersion, deleted, order};
+use crate::read::{ClusterReader, KeyUpdate, KeyVersion};
 use crate::repository::{Repository, damaged};
 use crate::retries::ATTEMPTS_MAX;
 
@@ -30,6 +30,10 @@ const SHOWS_PROGRESS_EVERY: Duration = Duration::from_secs(60);
 /// first part of the old one would be out of date.
 const CONTINUES_FOR: Duration = Duration::from_secs(24 * 3600);
 
+/// How often the first listing of a bucket is tried after another bucket has failed. That bucket
+/// has already waited for restarting nodes, and an outage may affect thousands of buckets.
+const ATTEMPTS_AFTER_FAILURE: u32 = 3;
+
 /// The settings of a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct CreateOptions {
@@ -38,7 +42,7 @@ pub struct CreateOptions {
     /// Whether to upload everything, and share no files with earlier backups.
     pub full: bool,
     /// How often to try a request before the backup goes on without an unreachable region, or
-    /// fails.
+    /// without the bucket.
     pub attempts: u32,
 }
 
@@ -67,6 +71,8 @@ pub struct Created {
     /// Whether there was no earlier backup of this cluster. Then either this is the first one, or
     /// the place is not the usual one, such as the mount point of a file system that is missing.
     pub is_first: bool,
+    /// The error of each bucket in [`Manifest::missing`].
+    pub failures: BTreeMap<String, Error>,
 }
 
 /// Makes a backup of all buckets. It contains every write that was acknowledged before it began, if
@@ -75,8 +81,11 @@ pub struct Created {
 /// If the destination has an earlier backup, only keys that were changed since are uploaded. If the
 /// last backup was interrupted, this one continues it. Dropping the future interrupts it.
 ///
+/// A bucket that cannot be read is left out, and the backup is then
+/// [partial](Manifest::is_partial).
+///
 /// # Errors
-/// If the cluster or the storage fails, if the storage does not keep what it has accepted, or if
+/// If no bucket can be read, if the storage fails or does not keep what it has accepted, or if
 /// another backup that was made at the same time was complete first.
 pub async fn create(
     client: &Client,
@@ -124,10 +133,11 @@ pub async fn create(
         Err(Error::Damaged { .. }) => write(begin(Vec::new())).await,
         written => written,
     };
-    written.map(|manifest| Created {
+    written.map(|(manifest, failures)| Created {
         manifest,
         is_continued,
         is_first,
+        failures,
     })
 }
 
@@ -153,14 +163,14 @@ fn has_same_buckets(unfinished: &Manifest, buckets: &[BucketDescription]) -> boo
     })
 }
 
-/// Reads the cluster, and completes this backup.
+/// Reads the cluster, and finishes this backup. Also returns the errors of the missing buckets.
 async fn write_backup(
     source: ClusterReader,
     repository: &Repository,
     progress: &Progress,
     buckets: &[BucketDescription],
     mut manifest: Manifest,
-) -> Result<Manifest, Error> {
+) -> Result<(Manifest, BTreeMap<String, Error>), Error> {
     manifest.save(repository, UNFINISHED).await?;
     // `prune` leaves the folders of an unfinished backup alone, and finds them by its name.
     let folder = manifest.path(repository, DATA);
@@ -180,7 +190,7 @@ async fn write_backup(
         manifest,
         progress,
     };
-    run.write_all(buckets).await?;
+    let failures = run.write_all(buckets).await?;
     let mut manifest = run.manifest;
     manifest.lacks_region = run.source.lacks_region.load(Ordering::Relaxed);
     manifest.finished_ms = repository.now_ms().max(manifest.started_ms);
@@ -206,7 +216,7 @@ async fn write_backup(
     }
     let unfinished = manifest.path(repository, UNFINISHED);
     repository.delete(&unfinished).await?;
-    Ok(manifest)
+    Ok((manifest, failures))
 }
 
 /// Whether the storage still has all files of a backup. `folder` has the new ones.
@@ -290,20 +300,45 @@ struct NewRun<'a> {
 }
 
 impl NewRun<'_> {
-    async fn write_all(&mut self, buckets: &[BucketDescription]) -> Result<(), Error> {
+    /// Writes all buckets, and returns the errors of those that cannot be read.
+    async fn write_all(
+        &mut self,
+        buckets: &[BucketDescription],
+    ) -> Result<BTreeMap<String, Error>, Error> {
         let reached = self.manifest.reached.clone();
+        let mut failures = BTreeMap::new();
         for bucket in buckets {
             let reached = reached.as_ref();
             if reached.is_some_and(|reached| reached.bucket > bucket.name) {
                 continue;
             }
             let after = reached.filter(|reached| reached.bucket == bucket.name);
-            self.write_bucket(bucket, after).await?;
+            let lacked_region = self.source.lacks_region.load(Ordering::Relaxed);
+            match self.write_bucket(bucket, after).await {
+                Ok(()) => {}
+                // The runs keep the keys that they have of this bucket, each with its version. A
+                // restore ignores them, and the next backup compares them with the cluster.
+                Err(error @ (Error::Cluster { .. } | Error::Refused(_))) => {
+                    self.manifest.buckets.pop();
+                    self.manifest.missing.push(bucket.name.clone());
+                    failures.insert(bucket.name.clone(), error);
+                    // A failed bucket must not lower the read quorum of the others. Its remaining
+                    // tasks keep the old flag.
+                    self.source.lacks_region = Arc::new(AtomicBool::new(lacked_region));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // An empty backup from an isolated node would keep the other nodes from making one.
+        if self.manifest.buckets.is_empty()
+            && let Some((_, error)) = failures.pop_first()
+        {
+            return Err(error);
         }
         for (file, last) in self.writer.finish().await? {
             self.uploaded(file, last).await?;
         }
-        Ok(())
+        Ok(failures)
     }
 
     async fn write_bucket(
@@ -332,14 +367,11 @@ impl NewRun<'_> {
         if name == CLUSTER_BUCKET {
             source.client = source.client.for_commands();
         }
-        let is_cut_off =
-            |error: &Error| error.is_unreachable() && source.lacks_region.load(Ordering::Relaxed);
-        let found = match source.small_bucket(bucket).await {
-            Err(error) if error.has_no_replicas() || is_cut_off(&error) => {
-                return self.keep_bucket(bucket, after).await;
-            }
-            found => found?,
-        };
+        let mut first_listing = source.clone();
+        if !self.manifest.missing.is_empty() {
+            first_listing.attempts = source.attempts.min(ATTEMPTS_AFTER_FAILURE);
+        }
+        let found = first_listing.small_bucket(bucket).await?;
         let mut reading = VecDeque::new();
         if let Some(found) = found.filter(|_| after.is_none()) {
             let before = self.known.take(name, None, None).await?;
@@ -367,68 +399,6 @@ impl NewRun<'_> {
             };
             self.write_pages(name, pages).await?;
         }
-    }
-
-    /// No node with this bucket can be reached. Copies the bucket from the latest backup, which may
-    /// have runs that this backup does not share. If the latest backup does not have this
-    /// generation of the bucket, adds the bucket to `missing`.
-    async fn keep_bucket(
-        &mut self,
-        bucket: &BucketDescription,
-        after: Option<&Position>,
-    ) -> Result<(), Error> {
-        let (bucket, generation) = (bucket.name.as_str(), bucket.generation);
-        let mut known = self.known.take(bucket, None, after).await?.into_iter();
-        let previous = Manifest::latest(&self.repository, &self.manifest.cluster).await?;
-        let previous = previous.filter(|previous| {
-            let mut buckets = previous.buckets.iter();
-            buckets.any(|b| b.name == bucket && b.generation == generation)
-        });
-        let Some(previous) = previous else {
-            self.manifest.missing.push(bucket.to_owned());
-            self.write(bucket, known.map(deleted).collect()).await?;
-            self.manifest.buckets.pop();
-            return Ok(());
-        };
-        if let Some(last) = self.manifest.buckets.last_mut() {
-            last.is_stale = true;
-        }
-        let is_own = |name: &str| name == bucket;
-        let mut kept = previous.merged(&self.repository, true).only(is_own);
-        let mut old = known.next();
-        while let Some(BackedUpKey {
-            at,
-            version,
-            content,
-        }) = kept.next(is_own).await?
-        {
-            if after.is_some_and(|after| at <= *after) {
-                continue;
-            }
-            let place = (at.partition, &*at.key);
-            let mut items = Vec::new();
-            while let Some(earlier) = old.take_if(|old| order(old) < place) {
-                items.push(deleted(earlier));
-                old = known.next();
-            }
-            let same = old.take_if(|old| order(old) == place);
-            if same.is_some() {
-                old = known.next();
-            }
-            items.extend(match content {
-                _ if same.is_some_and(|same| same.version == version) => Some(KeyUpdate::Unchanged),
-                Some(content) => Some(KeyUpdate::Changed(Change {
-                    partition: at.partition,
-                    key: at.key,
-                    version,
-                    content: Some(content),
-                })),
-                None => None, // Its file is damaged.
-            });
-            self.write(bucket, items).await?;
-        }
-        let rest = old.into_iter().chain(known).map(deleted).collect();
-        self.write(bucket, rest).await
     }
 
     /// Writes what a task reads, and shows in between that the backup is under way.

@@ -10,7 +10,7 @@
 //!
 //! | path at the destination | content |
 //! |---|---|
-//! | `KEY/backups/CLUSTER/BACKUP` | The [`Manifest`] of a complete backup: its buckets, and the files that it needs. |
+//! | `KEY/backups/CLUSTER/BACKUP` | The [`Manifest`] of a finished backup: its buckets, and the files that it needs. |
 //! | `KEY/unfinished/CLUSTER/BACKUP` | The manifest of a backup that is under way, or was interrupted. |
 //! | `KEY/deleted/CLUSTER/BACKUP` | The manifest of a backup that was deleted less than a day ago. Its files stay, because a restore may be reading them. |
 //! | `KEY/data/CLUSTER/BACKUP-RANDOM/FILE` | Keys and values, in files of about 64 MiB. |
@@ -27,6 +27,9 @@
 //! all earlier ones with the previous backup. If the latest runs have become large together, the
 //! new run replaces them (`Manifest::kept_runs`). So a backup never needs more than a few runs,
 //! and every value is uploaded again only a few times.
+//!
+//! A *partial* backup lacks the buckets that could not be read ([`Manifest::missing`]). Its runs
+//! may still have keys of them. These are never restored, but save the next backup their upload.
 //!
 //! No file is ever changed. So several backups can be under way at the same time, and an
 //! interrupted one leaves nothing but files that no manifest names. [`prune`] deletes these.
@@ -52,8 +55,9 @@
 //!
 //! `repository` reads and writes objects, `key` encrypts them, `manifest` and `file` have their
 //! formats, and `merge` combines the runs of a backup. `create`, `restore`, `verify` and `prune` do
-//! the work. `schedule` decides when a node makes a backup. `quorate export` and `quorate import`
-//! also use `pages`, which reads values, and `write`, which stores them.
+//! the work, and `target` prepares each bucket for a restore. `schedule` decides when a node makes
+//! a backup. `quorate export` and `quorate import` also use `pages`, which reads values, and
+//! `write`, which stores them.
 //!
 //! The tests in `model` compare all of this with simple rules, while clocks jump and storage fails.
 //! The tests in `versions` read what later versions write. The tests in `alterations` restore
@@ -80,6 +84,7 @@ mod repository;
 mod restore;
 mod retries;
 mod schedule;
+mod target;
 mod verify;
 #[cfg(test)]
 mod versions;

@@ -20,6 +20,7 @@ const MANIFEST_BYTES_MAX: usize = 96 << 20;
 /// not written them.
 const SEALED_BYTES_MAX: u64 = 128 << 20;
 
+/// The manifests of finished backups, including partial ones.
 pub(crate) const COMPLETE: &str = "backups";
 pub(crate) const UNFINISHED: &str = "unfinished";
 /// The manifests of backups that were deleted less than a day ago.
@@ -64,8 +65,7 @@ pub struct Manifest {
     pub(crate) runs: Vec<Run>,
     /// The last key in the files of an unfinished backup. `None` if it has no files yet.
     pub(crate) reached: Option<Position>,
-    /// The buckets that this backup lacks. No node with them could be reached, and the latest
-    /// backup did not have them.
+    /// The buckets that could not be read. They are not in [`Manifest::buckets`].
     pub missing: Vec<String>,
 }
 
@@ -80,9 +80,9 @@ pub struct BackedUpBucket {
     pub(crate) generation: u32,
     /// The number of its keys.
     pub keys: u64,
-    /// Whether no node with the bucket could be reached. The keys are then those of the backup
-    /// before.
-    pub is_stale: bool,
+    /// Whether the keys were copied from the previous backup. Only earlier versions do that, and
+    /// they require this field.
+    pub(crate) is_stale: bool,
 }
 
 /// Keys that were changed between two backups, in the order of their positions.
@@ -144,6 +144,18 @@ impl Manifest {
             runs,
             reached: None,
         }
+    }
+
+    /// Whether the backup lacks a bucket that could not be read.
+    #[must_use]
+    pub fn is_partial(&self) -> bool {
+        !self.missing.is_empty()
+    }
+
+    /// Whether the backup has all keys of this bucket.
+    #[must_use]
+    pub fn has_bucket(&self, name: &str) -> bool {
+        self.buckets.iter().any(|bucket| bucket.name == name)
     }
 
     /// The buckets of clients, without the cluster's own one.
@@ -224,7 +236,7 @@ impl Manifest {
         }
     }
 
-    /// The latest complete backup of a cluster. `None` if there is none. Files that cannot be
+    /// The latest finished backup of a cluster. `None` if there is none. Files that cannot be
     /// decrypted or read do not count, because anyone may have written them.
     ///
     /// # Errors
@@ -233,11 +245,20 @@ impl Manifest {
         repository: &Repository,
         cluster: &str,
     ) -> Result<Option<Manifest>, Error> {
+        Manifest::latest_where(repository, cluster, |_| true).await
+    }
+
+    /// As [`Manifest::latest`], among the backups that are wanted.
+    pub(crate) async fn latest_where(
+        repository: &Repository,
+        cluster: &str,
+        is_wanted: impl Fn(&Manifest) -> bool,
+    ) -> Result<Option<Manifest>, Error> {
         let all = list_manifests(repository, COMPLETE).await?;
         for saved in all.iter().rev().filter(|saved| saved.cluster == cluster) {
             match Manifest::load(repository, &saved.path).await {
-                Ok(manifest) => return Ok(Some(manifest)),
-                Err(Error::Damaged { .. }) => {}
+                Ok(manifest) if is_wanted(&manifest) => return Ok(Some(manifest)),
+                Ok(_) | Err(Error::Damaged { .. }) => {}
                 Err(error) if error.is_not_permitted() => {}
                 Err(error) => return Err(error),
             }
@@ -263,7 +284,7 @@ impl Manifest {
     }
 }
 
-/// All complete backups at one place.
+/// All finished backups at one place.
 #[derive(Debug, Default)]
 pub struct Backups {
     /// The backups of one cluster after the other, the oldest first.
@@ -274,7 +295,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Reads the manifests of all complete backups.
+    /// Reads the manifests of all finished backups.
     ///
     /// # Errors
     /// If the storage fails, or if a later version has made one that this version cannot read.
@@ -304,6 +325,13 @@ impl Backups {
             }
         }
         latest.into_values().collect()
+    }
+
+    /// The latest backup of a cluster that has this bucket.
+    #[must_use]
+    pub fn latest_with(&self, cluster: &str, bucket: &str) -> Option<&Manifest> {
+        let mut all = self.all.iter();
+        all.rfind(|backup| backup.cluster == cluster && backup.has_bucket(bucket))
     }
 }
 

@@ -17,6 +17,8 @@ const DELETED_KEPT_MS: u64 = DAY_MS;
 ///
 /// The rule counts hours, days and weeks with backups, and never asks how long ago they were. So a
 /// clock that is wrong costs at most the place of one hour, day or week.
+///
+/// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeepRule(Vec<(usize, u64)>);
 
@@ -45,6 +47,26 @@ impl std::str::FromStr for KeepRule {
 }
 
 impl KeepRule {
+    /// Which backups of one cluster to keep. The latest backup is the first one.
+    fn kept_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
+        let mut kept = self.kept(&Vec::from_iter(backups.iter().map(|b| b.started_ms)));
+        // Complete backups are kept as if there were no partial ones.
+        let complete = Vec::from_iter((0..backups.len()).filter(|at| !backups[*at].is_partial()));
+        let times = Vec::from_iter(complete.iter().map(|at| backups[*at].started_ms));
+        for (at, is_kept) in complete.into_iter().zip(self.kept(&times)) {
+            kept[at] = is_kept;
+        }
+        let remaining = backups.iter().zip(&kept).filter(|(_, is_kept)| **is_kept);
+        let missing = remaining.flat_map(|(backup, _)| &backup.missing);
+        let mut missing: BTreeSet<&String> = missing.collect();
+        for (backup, is_kept) in backups.iter().zip(&mut kept) {
+            for bucket in &backup.buckets {
+                *is_kept |= missing.remove(&bucket.name);
+            }
+        }
+        kept
+    }
+
     /// Which backups to keep, given their times. The latest backup is the first one.
     fn kept(&self, times: &[u64]) -> Vec<bool> {
         let mut kept = vec![false; times.len()];
@@ -155,8 +177,7 @@ pub async fn prune(
     }
     // Nothing was deleted until here, so that a backup of a later version keeps all of its files.
     for backups in clusters.values() {
-        let times: Vec<u64> = backups.iter().map(|backup| backup.started_ms).collect();
-        for (backup, is_kept) in backups.iter().zip(rule.kept(&times)) {
+        for (backup, is_kept) in backups.iter().zip(rule.kept_backups(backups)) {
             if is_kept {
                 pruned.kept += 1;
                 needed.extend(backup.files().map(|file| file.path.clone()));

@@ -354,11 +354,6 @@ impl Error {
         };
         matches!(internal::refusal(source), Some(Refusal::NoReplicas(_)))
     }
-
-    /// Whether the bucket cannot be read, because too few of its nodes can be reached.
-    pub(crate) fn is_unreachable(&self) -> bool {
-        matches!(self, Error::Cluster { source, .. } if is_unreachable(source))
-    }
 }
 
 /// Pairs the keys of two lists, which are in order.
@@ -382,7 +377,7 @@ fn pairs(
 }
 
 /// The item of a key that the cluster no longer has.
-pub(crate) fn deleted(known: KeyVersion) -> KeyUpdate {
+fn deleted(known: KeyVersion) -> KeyUpdate {
     KeyUpdate::Changed(Change {
         partition: known.partition,
         key: known.key,
@@ -392,6 +387,6 @@ pub(crate) fn deleted(known: KeyVersion) -> KeyUpdate {
 }
 
 /// The place of a key in the order of its bucket.
-pub(crate) fn order(key: &KeyVersion) -> (u16, &str) {
+fn order(key: &KeyVersion) -> (u16, &str) {
     (key.partition, &key.key)
 }

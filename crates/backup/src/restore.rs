@@ -1,24 +1,23 @@
 //! Writes a backup into a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
 use quorate_client::{Client, Error as ClientError, Quorum, Refusal};
-use quorate_protocol::{CLUSTER_BUCKET, Options};
+use quorate_protocol::{CLUSTER_BUCKET, Options, timestamp_text};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::clock::Clock;
-use crate::crdt_restore::CrdtRestore;
 use crate::error::Error;
-use crate::manifest::{BackedUpBucket, Manifest};
+use crate::manifest::Manifest;
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::Retries;
+use crate::target::Target;
 use crate::verify::Damage;
-use crate::write::{
-    StoredContent, change_crdt, create_bucket, ensure_writable, missing_regions_remedy, restored,
-};
+use crate::write::{StoredContent, change_crdt, restored};
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -40,8 +39,8 @@ pub struct RestoreOptions {
     /// have a value keep it. Within 23 hours, counters, sets and maps are still merged.
     pub continues: bool,
     /// Whether to restore the credentials of clients, too. They come from the latest backup of the
-    /// cluster, and are added to those that exist. If one of both says that a credential was
-    /// revoked, it stays revoked.
+    /// cluster that has them, and are added to those that exist. If one of both says that a
+    /// credential was revoked, it stays revoked.
     pub credentials: bool,
     /// How many bytes of values to write in a second. `None` for no limit.
     pub bytes_per_second: Option<u64>,
@@ -62,9 +61,11 @@ pub struct Restored {
     pub refused: Vec<String>,
     /// The number of these keys.
     pub refused_count: u64,
-    /// The buckets of the backup that were left out, because the cluster has no node in their
-    /// regions. Each has a text with the reason and the remedy.
+    /// The buckets of the backup that could not be restored, or only in part. Each has a text with
+    /// the reason and the remedy.
     pub left_out: BTreeMap<String, String>,
+    /// The requested buckets that the backup lacks, because it is partial.
+    pub missing: Vec<String>,
     /// The damaged files, with the buckets that they affect.
     pub damage: Vec<Damage>,
     /// What there is to say about the properties of buckets.
@@ -72,6 +73,15 @@ pub struct Restored {
     /// When the backup began from which the credentials were restored, in milliseconds since the
     /// Unix epoch. Credentials that were revoked later are valid again.
     pub credentials_ms: Option<u64>,
+}
+
+impl Restored {
+    /// Whether everything that was requested is restored.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        let has_all_buckets = self.left_out.is_empty() && self.missing.is_empty();
+        has_all_buckets && self.damage.is_empty() && self.refused_count == 0
+    }
 }
 
 /// What happened to one key.
@@ -83,12 +93,74 @@ pub(crate) enum Outcome {
     Refused(String),
 }
 
-/// Writes a backup into a cluster, which may have any number of nodes. The buckets must be empty,
-/// unless an interrupted restore is continued. If a part of the backup is damaged, the rest is
-/// restored. A bucket is left out if the cluster has none of its regions.
+/// A finished write of one key.
+struct Finished {
+    target: Arc<Target>,
+    bytes: usize,
+    outcome: Result<Outcome, Error>,
+}
+
+/// Counts the finished writes of a restore.
+struct Tally<'a> {
+    restored: Restored,
+    /// The number of keys that each bucket has received, by its name in the backup.
+    received: BTreeMap<String, u64>,
+    /// The time of the backup, as `--at` takes it.
+    time: String,
+    progress: &'a Progress,
+}
+
+impl Tally<'_> {
+    /// Counts a write, and returns its size. A failed write ends the restore of its bucket.
+    fn count(&mut self, done: Result<Finished, JoinError>) -> usize {
+        let done = done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let restored = &mut self.restored;
+        match done.outcome {
+            Ok(Outcome::Written) => restored.keys += 1,
+            Ok(Outcome::Present) => restored.present += 1,
+            Ok(Outcome::Expired) => restored.expired += 1,
+            Ok(Outcome::Refused(reason)) => {
+                restored.refused_count += 1;
+                if restored.refused.len() < REFUSED_MAX {
+                    restored.refused.push(reason);
+                }
+            }
+            Err(error) => {
+                self.fail(&done.target, &error);
+                return done.bytes;
+            }
+        }
+        *self.received.entry(done.target.source.clone()).or_default() += 1;
+        self.progress.advance(1, done.bytes as u64);
+        done.bytes
+    }
+
+    /// Records the first error of a bucket that may already have some keys.
+    fn fail(&mut self, target: &Target, error: &Error) {
+        let (time, source) = (&self.time, &target.source);
+        let why = || {
+            format!(
+                "{error}. It may have some of its keys. To finish it, repeat the command with --at \
+                 {time} --bucket '{source}' --continue"
+            )
+        };
+        let left_out = &mut self.restored.left_out;
+        left_out.entry(source.clone()).or_insert_with(why);
+    }
+
+    fn has_failed(&self, bucket: &str) -> bool {
+        self.restored.left_out.contains_key(bucket)
+    }
+}
+
+/// Writes a backup into a cluster, which may have any number of nodes. If a part of the backup is
+/// damaged, the rest is restored.
+///
+/// A bucket [fails alone](Restored::left_out): if the cluster cannot create or write it, if it
+/// exists with another consistency, or if it has keys and no interrupted restore is continued.
 ///
 /// # Errors
-/// If the cluster or the storage fails, or if a bucket has keys already.
+/// If the storage fails, or if a requested bucket did not exist at the time of the backup.
 pub async fn restore(
     client: &Client,
     repository: &Repository,
@@ -96,62 +168,44 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<Restored, Error> {
-    let mut names = names(manifest, options)?;
-    let mut restored = Restored::default();
+    let names = names(manifest, options)?;
+    let mut missing = manifest.missing.clone();
+    missing.retain(|name| names.contains_key(name));
+    let mut restored = Restored {
+        missing,
+        ..Restored::default()
+    };
+    let (mut targets, now_ms) = (BTreeMap::new(), repository.now_ms());
+    let time = timestamp_text(manifest.started_ms);
     for bucket in &manifest.buckets {
         let Some(name) = names.get(&bucket.name) else {
             continue;
         };
-        match prepare(client, bucket, name, options.continues).await? {
-            Prepared::Ready(remark) => restored.remarks.extend(remark),
-            Prepared::LeftOut(why) => {
-                let why = format!("{why}. Then restore only this bucket, with --bucket");
-                restored.left_out.insert(bucket.name.clone(), why);
-                names.remove(&bucket.name);
-            }
-        }
-    }
-    let (mut crdts, now_ms) = (BTreeMap::new(), repository.shared_clock().now_ms());
-    for name in names.values() {
-        let begun = CrdtRestore::begin(client, manifest, name, options.continues, now_ms).await;
-        let begun = begun.map_err(Error::cluster(format!("cannot begin to restore '{name}'")))?;
-        if begun.as_ref().is_some_and(|b| b.merges_until_ms <= now_ms) {
-            restored.remarks.push(format!(
-                "bucket '{name}' has no unfinished restore of this backup from the last 23 hours, \
-                 so its keys that have a value get nothing from the backup"
-            ));
-        }
-        crdts.extend(begun.map(|begun| (name.clone(), begun)));
-    }
-    let wanted = manifest.buckets.iter();
-    let wanted = wanted.filter(|bucket| names.contains_key(&bucket.name));
-    let expected: u64 = wanted.map(|bucket| bucket.keys).sum();
-    progress.expect(expected);
-    let rate_limit = RateLimit::new(options.bytes_per_second);
-    let is_wanted = |bucket: &str| names.contains_key(bucket);
-    let mut keys = manifest.merged(repository, true).only(is_wanted);
-    let mut writing: JoinSet<(usize, Result<Outcome, Error>)> = JoinSet::new();
-    let mut bytes_in_flight = 0;
-    let mut count = |done: Result<(usize, Result<Outcome, Error>), JoinError>| {
-        let (bytes, outcome) = match done {
-            Ok(done) => done,
-            Err(error) => std::panic::resume_unwind(error.into_panic()),
-        };
-        match outcome? {
-            Outcome::Written => restored.keys += 1,
-            Outcome::Present => restored.present += 1,
-            Outcome::Expired => restored.expired += 1,
-            Outcome::Refused(reason) => {
-                restored.refused_count += 1;
-                if restored.refused.len() < REFUSED_MAX {
-                    restored.refused.push(reason);
+        let (continues, remarks) = (options.continues, &mut restored.remarks);
+        match Target::prepare(client, manifest, bucket, name, continues, now_ms, remarks).await {
+            Ok(target) => _ = targets.insert(bucket.name.clone(), Arc::new(target)),
+            Err(error) => {
+                let (source, mut why) = (&bucket.name, error.to_string());
+                if matches!(error, Error::Cluster { .. }) {
+                    why = format!("{why}. To retry, use --at {time} --bucket '{source}'");
                 }
+                restored.left_out.insert(source.clone(), why);
             }
         }
-        progress.advance(1, bytes as u64);
-        Ok::<usize, Error>(bytes)
+    }
+    progress.expect(targets.values().map(|target| target.keys).sum());
+    let mut tally = Tally {
+        restored,
+        received: BTreeMap::new(),
+        time,
+        progress,
     };
-    while let Some(found) = keys.next(is_wanted).await? {
+    let rate_limit = RateLimit::new(options.bytes_per_second);
+    let is_wanted = |bucket: &str| targets.contains_key(bucket);
+    let mut keys = manifest.merged(repository, true).only(is_wanted);
+    let mut writing: JoinSet<Finished> = JoinSet::new();
+    let mut bytes_in_flight = 0;
+    while let Some(found) = keys.next(|b| is_wanted(b) && !tally.has_failed(b)).await? {
         let Some(content) = found.content else {
             continue; // Its file is damaged.
         };
@@ -159,147 +213,117 @@ pub async fn restore(
         while (writing.len() >= IN_FLIGHT_MAX || bytes_in_flight + bytes > BYTES_IN_FLIGHT_MAX)
             && let Some(done) = writing.join_next().await
         {
-            bytes_in_flight -= count(done)?;
+            bytes_in_flight -= tally.count(done);
+        }
+        if tally.has_failed(&found.at.bucket) {
+            continue;
         }
         rate_limit.spend(bytes as u64).await;
         bytes_in_flight += bytes;
-        let name = names[&found.at.bucket].clone();
+        let target = Arc::clone(&targets[&found.at.bucket]);
         let (client, clock) = (client.clone(), repository.shared_clock());
         let (key, continues) = (found.at.key, options.continues);
-        let crdts = crdts.get(&name).cloned();
         // A task of its own starts now, and not only when this function waits for it.
         writing.spawn(async move {
-            let written = write(&client, &*clock, name, key, content, continues, crdts);
-            (bytes, written.await)
+            let outcome = write(&client, &*clock, &target, key, content, continues).await;
+            Finished {
+                target,
+                bytes,
+                outcome,
+            }
         });
         while let Some(done) = writing.try_join_next() {
-            bytes_in_flight -= count(done)?;
+            bytes_in_flight -= tally.count(done);
         }
     }
     while let Some(done) = writing.join_next().await {
-        count(done)?;
+        tally.count(done);
     }
-    // An incomplete restore keeps its markers, so that it can be continued after a repair.
-    let is_complete =
-        keys.damaged.is_empty() && restored.refused_count == 0 && restored.left_out.is_empty();
-    let ended_ms = repository.shared_clock().now_ms();
-    for (name, crdts) in &crdts {
+    tally.restored.damage = keys.damaged.iter().map(Damage::of).collect();
+    let (is_complete, ended_ms) = (tally.restored.is_complete(), repository.now_ms());
+    for target in targets.values() {
+        if !keys.damaged.is_empty() && !tally.has_failed(&target.source) {
+            let received = tally.received.get(&target.source).copied();
+            tally.restored.lost += target.keys.saturating_sub(received.unwrap_or(0));
+        }
+        let (name, Some(crdts)) = (&target.name, &target.crdts) else {
+            continue;
+        };
         if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
-            restored.remarks.push(format!(
+            tally.restored.remarks.push(format!(
                 "the restore of bucket '{name}' took more than 23 hours, and after that its keys \
                  that had a value got nothing from the backup"
             ));
         }
-        if is_complete {
-            let ended = crdts.end(client).await;
-            ended.map_err(Error::cluster(format!("cannot finish restoring '{name}'")))?;
+        // An incomplete restore keeps its markers, so that it can be continued after a repair.
+        if is_complete && let Err(error) = crdts.end(client).await {
+            let error = Error::cluster(format!("cannot finish restoring '{name}'"))(error);
+            tally.fail(target, &error);
         }
     }
-    let found = restored.keys + restored.present + restored.expired + restored.refused_count;
-    restored.lost = if keys.damaged.is_empty() {
-        0
-    } else {
-        expected.saturating_sub(found)
-    };
-    restored.damage = keys.damaged.iter().map(Damage::of).collect();
+    let mut restored = tally.restored;
     if options.credentials {
-        restored.credentials_ms = restore_credentials(client, repository, manifest).await?;
+        match restore_credentials(client, repository, manifest).await {
+            Ok(began_ms) => restored.credentials_ms = began_ms,
+            Err(error) => {
+                let why = error.to_string();
+                restored.left_out.insert(CLUSTER_BUCKET.to_owned(), why);
+            }
+        }
     }
     Ok(restored)
 }
 
-/// The buckets to restore, with their names in the cluster.
+/// The buckets to restore, with their names in the cluster. They include the missing ones.
 fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<String, String>, Error> {
     let has: BTreeSet<&str> = manifest.buckets.iter().map(|b| &*b.name).collect();
+    let mut existed = has.clone();
+    existed.extend(manifest.missing.iter().map(String::as_str));
     let names: BTreeMap<String, String> = match &options.buckets {
         Some(buckets) => buckets.clone(),
         None => {
-            let own = has.iter().filter(|name| **name != CLUSTER_BUCKET);
+            let own = existed.iter().filter(|name| **name != CLUSTER_BUCKET);
             own.map(|name| ((*name).to_owned(), (*name).to_owned()))
                 .collect()
         }
     };
-    if let Some(missing) = names.keys().find(|name| !has.contains(&***name)) {
+    if let Some(unknown) = names.keys().find(|name| !existed.contains(&***name)) {
         let known = has.iter().filter(|name| **name != CLUSTER_BUCKET);
         let known: Vec<&str> = known.copied().collect();
         return Err(Error::NotFound(format!(
-            "the backup has no bucket '{missing}': it has {}",
+            "the backup has no bucket '{unknown}': it has {}",
             known.join(", ")
         )));
     }
     Ok(names)
 }
 
-/// Whether the keys of a bucket can be restored.
-enum Prepared {
-    /// They can. There may be a remark about the properties of the bucket.
-    Ready(Option<String>),
-    /// The bucket can have no replicas. This is the reason and the remedy.
-    LeftOut(String),
-}
-
-/// Checks that the bucket `name` is empty, unless the restore `continues`. Creates it with the
-/// properties of the backup.
-async fn prepare(
-    client: &Client,
-    bucket: &BackedUpBucket,
-    name: &str,
-    continues: bool,
-) -> Result<Prepared, Error> {
-    let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
-    let first = first.await;
-    let first = match first.map_err(Error::cluster(format!("cannot list '{name}'"))) {
-        Err(error) if error.has_no_replicas() => return Ok(Prepared::LeftOut(error.to_string())),
-        first => first?,
-    };
-    if !first.is_empty() && !continues {
-        return Err(Error::Refused(format!(
-            "bucket '{name}' has keys already: restore it under another name with --bucket \
-             '{}' --as NEW. Only if a restore into '{name}' was interrupted, add --continue",
-            bucket.name
-        )));
-    }
-    let Some(properties) = &bucket.properties else {
-        let created = ensure_writable(client, name).await;
-        let created = created.map_err(Error::cluster(format!("cannot create '{name}'")));
-        return created.map(Prepared::Ready);
-    };
-    let created = create_bucket(client, name, properties).await;
-    match created.map_err(Error::cluster(format!("cannot create '{name}'"))) {
-        Err(error) if error.has_no_replicas() => {
-            let remedy = missing_regions_remedy(name, properties);
-            Ok(Prepared::LeftOut(format!("{error}. {remedy}")))
-        }
-        created => created.map(Prepared::Ready),
-    }
-}
-
 /// Writes one key, unless it has a value. The first attempt does not read it, because the bucket
 /// was empty. If a client writes the key at the same time, both values stay, as siblings.
-/// With `crdts`, the value is merged into that of the key.
+/// A counter, set or map is merged into the value of the key.
 async fn write(
     client: &Client,
     clock: &dyn Clock,
-    bucket: String,
+    target: &Target,
     key: String,
     content: StoredContent,
     continues: bool,
-    crdts: Option<CrdtRestore>,
 ) -> Result<Outcome, Error> {
+    let (bucket, crdts) = (target.name.as_str(), target.crdts.as_ref());
     let (mut content, mut retries) = (content, Retries::default());
     let (mut attempt, mut failed_conditions) = (0, 0);
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
         }
-        let written = if let (StoredContent::Crdt(stored), Some(crdts)) = (&content, &crdts) {
+        let written = if let (StoredContent::Crdt(stored), Some(crdts)) = (&content, crdts) {
             let now_ms = clock.now_ms();
-            let merged = crdts.write(client, &bucket, &key, stored, failed_conditions, now_ms);
+            let merged = crdts.write(client, bucket, &key, stored, failed_conditions, now_ms);
             merged.await
         } else {
             // An earlier attempt may have succeeded.
             let reads_first = continues || attempt > 0 || matches!(content, StoredContent::Crdt(_));
-            write_once(client, &bucket, &key, &content, reads_first).await
+            write_once(client, bucket, &key, &content, reads_first).await
         };
         let error = match written {
             Ok(outcome) => return Ok(outcome),
@@ -309,11 +333,11 @@ async fn write(
         if error.refusal() == Some(Refusal::ConditionFailed) {
             failed_conditions += 1;
         }
-        if retries.wait_to_write(&error, client, &bucket).await {
+        if retries.wait_to_write(&error, client, bucket).await {
             continue;
         }
         let is_refused = matches!(error, ClientError::Refused { .. }) && !error.is_retryable();
-        if is_refused {
+        if is_refused && error.refusal() != Some(Refusal::NotFound) {
             let siblings = content.siblings();
             if !drop_expired(&mut content, clock.now_ms() + EXPIRES_SOON_MS) {
                 return Ok(Outcome::Expired);
@@ -365,16 +389,20 @@ fn drop_expired(content: &mut StoredContent, until_ms: u64) -> bool {
     }
 }
 
-/// Adds the credentials of the latest backup to those of the cluster. It may be later than the
-/// backup with the values, and then it knows of more revocations. Returns when it began. `None` if
-/// it has no credentials.
+/// Adds the credentials of the latest backup that could read them to those of the cluster. It may
+/// be later than the backup with the values, and then it knows of more revocations. Returns when it
+/// began. `None` if it has no credentials.
 async fn restore_credentials(
     client: &Client,
     repository: &Repository,
     manifest: &Manifest,
 ) -> Result<Option<u64>, Error> {
-    let latest = Manifest::latest(repository, &manifest.cluster).await?;
+    let has_them = |backup: &Manifest| backup.has_bucket(CLUSTER_BUCKET);
+    let latest = Manifest::latest_where(repository, &manifest.cluster, has_them).await?;
     let latest = latest.as_ref().unwrap_or(manifest);
+    if !has_them(latest) {
+        return Err(Error::NotFound("no backup has the credentials".to_owned()));
+    }
     let mut keys = latest
         .merged(repository, true)
         .only(|bucket| bucket == CLUSTER_BUCKET);

@@ -28,6 +28,9 @@ const CLOCKS_DIFFER_MS: u64 = 60_000;
 /// How long a node reports that the latest backup is gone.
 const REPORTS_FOR: Duration = Duration::from_secs(24 * 3600);
 
+/// How many missing buckets a warning names.
+const NAMED_MAX: usize = 5;
+
 /// When a node makes backups, and what it remembers about them.
 #[derive(Debug)]
 pub struct Schedule {
@@ -50,6 +53,8 @@ pub struct Schedule {
 struct LatestBackup {
     /// Its number and time. `None` if there was none.
     backup: Option<(u64, u64)>,
+    /// The buckets that it lacks.
+    missing: Vec<String>,
     /// When it began, by the clock that never jumps. It may have begun before that clock.
     age: Duration,
     aged_at: Duration,
@@ -87,6 +92,12 @@ impl Schedule {
     pub fn age(&self, repository: &Repository) -> Option<Duration> {
         let seen = self.seen.as_ref().filter(|seen| seen.backup.is_some())?;
         Some(seen.age_at(repository.shared_clock().elapsed()))
+    }
+
+    /// The buckets that the latest backup lacks, whichever node has made it.
+    #[must_use]
+    pub fn missing_buckets(&self) -> &[String] {
+        self.seen.as_ref().map_or(&[], |seen| &seen.missing)
     }
 
     /// Looks at the backups of a cluster, and decides what to do. `stagger` is how much later than
@@ -164,6 +175,7 @@ impl Schedule {
         };
         self.seen = Some(LatestBackup {
             backup,
+            missing: latest.map_or_else(Vec::new, |latest| latest.missing.clone()),
             age,
             aged_at: now,
             looked_at: now,
@@ -217,6 +229,27 @@ impl Schedule {
     /// What is wrong with the backups, although the node can make new ones.
     #[must_use]
     pub fn warning(&self, repository: &Repository) -> Option<String> {
+        let warnings = [self.partial_warning(), self.repository_warning(repository)];
+        let warnings = warnings.into_iter().flatten();
+        warnings.reduce(|first, second| format!("{first}. Also, {second}"))
+    }
+
+    fn partial_warning(&self) -> Option<String> {
+        let missing = self.missing_buckets();
+        let named = missing.iter().take(NAMED_MAX);
+        let named = named.map(|name| format!("'{name}'"));
+        let named = named.reduce(|all, name| format!("{all}, {name}"))?;
+        let more = match missing.len().saturating_sub(NAMED_MAX) {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        Some(format!(
+            "the latest backup is partial, because {named}{more} could not be read. Run `quorate \
+             backup create` to retry"
+        ))
+    }
+
+    fn repository_warning(&self, repository: &Repository) -> Option<String> {
         let clock = repository.shared_clock();
         let is_recent = |(_, since): &&(String, Duration)| clock.elapsed() - *since < REPORTS_FOR;
         if let Some((time, _)) = self.gone.as_ref().filter(is_recent) {

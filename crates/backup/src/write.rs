@@ -294,7 +294,7 @@ fn changes_of<'a>(
     Ok(changes)
 }
 
-async fn describe(client: &Client, name: &str) -> Result<BucketDescription, Error> {
+pub(crate) async fn describe(client: &Client, name: &str) -> Result<BucketDescription, Error> {
     client.bucket(name).manage(BucketAction::Show).await
 }
 
@@ -440,7 +440,7 @@ fn created_text(created: &BucketDescription, properties: &[(String, String)]) ->
 }
 
 /// Whether these are the properties of a linearizable bucket.
-fn is_linearizable(properties: &[(String, String)]) -> bool {
+pub(crate) fn is_linearizable(properties: &[(String, String)]) -> bool {
     let mut all = properties.iter();
     all.any(|(name, text)| name == "consistency" && text == Consistency::Linearizable.name())
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_access::{ACCESS_KEY, AccessTable, Grant, Role};
 use quorate_backup::{
-    Backups, Clock, CreateOptions, Created, Error, Key, Manifest, Progress, PruneOptions, Pruned,
+    Backups, Clock, CreateOptions, Created, Key, Manifest, Progress, PruneOptions, Pruned,
     Repository, RestoreOptions, Restored, StoredCrdt, change_crdt, create, prune, restore, verify,
 };
 use quorate_client::{Client, Kind, Quorum};
@@ -183,10 +183,8 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
 
     // The buckets have keys now. Only an interrupted restore may go on.
     let again = RestoreOptions::default();
-    let latest = created.manifest;
-    let progress = Progress::default();
-    let refused = restore(&new, &destination.repository, &latest, &again, &progress).await;
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
+    let refused = destination.restore_latest(&new, &again).await;
+    assert!(refused.left_out.keys().eq(BUCKETS), "{refused:?}");
     new.bucket("carts").delete("ada").await.unwrap();
     new.bucket("plain").put("key-7", "newer").await.unwrap();
     new.bucket("likes").counter("page").add(5).await.unwrap();
@@ -753,7 +751,7 @@ async fn credentials_are_restored_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_region_a_backup_has_its_buckets_as_the_previous_one() {
+async fn without_a_region_a_backup_is_partial() {
     let cluster = Cluster::in_regions(&["eu", "us"]);
     let client = cluster.client_at(1);
     let far = client.bucket("far").regions(["us"]).ensure().await.unwrap();
@@ -780,11 +778,16 @@ async fn without_a_region_a_backup_has_its_buckets_as_the_previous_one() {
         let created = create(&client, &destination.repository, options, &progress).await;
         let manifest = created.unwrap().manifest;
         assert!(manifest.lacks_region);
-        assert_eq!(manifest.missing, ["late"]);
+        assert_eq!(manifest.missing, ["far", "late"]);
+        destination.prune("1d", true).await;
+        let backups = Backups::load(&destination.repository).await.unwrap();
+        let last_copy = backups.latest_with(&manifest.cluster, "far").unwrap();
         let new = Cluster::in_regions(&["us"]);
         let new = new.client();
         let options = RestoreOptions::default();
-        assert_eq!(destination.restore_latest(&new, &options).await.keys, 2);
+        let (repository, progress) = (&destination.repository, Progress::default());
+        let restored = restore(&new, repository, last_copy, &options, &progress).await;
+        assert_eq!(restored.unwrap().keys, 2);
         assert_eq!(contents(&new, &["far"]).await, expected);
     }
 }

@@ -272,7 +272,7 @@ pub struct LargestGroup {
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BackupStatus {
-    /// When the latest complete backup began, in seconds since the Unix epoch, by this node's
+    /// When the latest finished backup began, in seconds since the Unix epoch, by this node's
     /// clock. 0 if there is none, or if the node could not look yet.
     pub last_s: u64,
     /// The time from one backup to the next, in seconds.

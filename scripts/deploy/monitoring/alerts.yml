@@ -190,19 +190,20 @@ groups:
           runbook_url: docs/operating/maintenance.md#certificates
 
       - alert: QuorateBackupsFail
-        # No node could make a backup, or the latest one is old. If you set backup_interval to more
-        # than 12 hours, raise the limit of one day.
+        # No node could make a backup, or the latest one is old or partial. If you set
+        # backup_interval to more than 12 hours, raise the limit of one day.
         expr: >-
           min(increase(quorate_backup_failures_total[15m])) > 0
           or time() - max(quorate_backup_last_timestamp_seconds > 0) > 86400
+          or max(quorate_backup_missing_buckets) > 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: The nodes make no backups
+          summary: The nodes make no complete backups
           description: >-
-            All nodes have failed to make backups for half an hour, or the latest backup began more
-            than a day ago.
+            All nodes have failed to make backups for half an hour, or the latest backup lacks
+            buckets or began more than a day ago.
           runbook_url: docs/operating/backups.md#backups-on-schedule
 
       - alert: QuorateRegionBehind

@@ -65,6 +65,21 @@ tests:
           - labels: '{alertname="QuorateNodeUnhealthy", instance="node-1"}'
             value: 1
 
+  # The latest backup is partial for an hour, and the next one is complete.
+  - interval: 1m
+    input_series:
+      - series: quorate_backup_missing_buckets{instance="node-1"}
+        values: 2x60 0x10
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - labels: '{alertname="QuorateBackupsFail"}'
+            value: 1
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples: []
+
   # The latest backup began 25 hours ago.
   - interval: 1m
     input_series:

@@ -55,13 +55,15 @@ struct AgingStatus {
     status: BackupStatus,
     /// How long ago the latest backup began, at this moment.
     age: Option<(Duration, Instant)>,
+    /// The number of buckets that the latest backup lacks.
+    missing_buckets: u64,
 }
 
 impl BackupReport {
     /// The time of the latest backup follows from its age. So it is right even if the clock of the
     /// node that made the backup was not, or if the clock of this node is changed later.
     pub(crate) fn get(&self) -> Option<BackupStatus> {
-        let AgingStatus { status, age } = self.lock().clone()?;
+        let AgingStatus { status, age, .. } = self.lock().clone()?;
         let age = age.map(|(age, at)| age + at.elapsed());
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let began = now
@@ -71,6 +73,13 @@ impl BackupReport {
             last_s: began.as_secs(),
             ..status
         })
+    }
+
+    /// The number of buckets that the latest backup lacks.
+    pub(crate) fn missing_buckets(&self) -> u64 {
+        self.lock()
+            .as_ref()
+            .map_or(0, |known| known.missing_buckets)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<AgingStatus>> {
@@ -84,8 +93,11 @@ impl BackupReport {
     /// Reports what the schedule knows about the backups.
     fn show(&self, schedule: &Schedule, repository: &Repository) {
         let age = schedule.age(repository).map(|age| (age, Instant::now()));
-        self.lock().get_or_insert_default().age = age;
-        self.update(|status| status.warning = schedule.warning(repository));
+        let mut known = self.lock();
+        let known = known.get_or_insert_default();
+        known.age = age;
+        known.missing_buckets = schedule.missing_buckets().len() as u64;
+        known.status.warning = schedule.warning(repository);
     }
 }
 
@@ -192,19 +204,16 @@ async fn back_up_if_due(
     report.update(|status| status.error = None);
     let backup = &created.manifest;
     let (keys, uploaded) = (backup.keys(), backup.uploaded);
-    tracing::info!(to = config.to, keys, uploaded, "made a backup");
+    let partial = backup.is_partial();
+    tracing::info!(to = config.to, keys, uploaded, partial, "made a backup");
     if created.is_first {
         tracing::warn!(to = config.to, "no earlier backup was found there");
     }
     if backup.lacks_region {
         tracing::warn!("a region could not be reached: the backup may lack its latest writes");
     }
-    if !backup.missing.is_empty() {
-        let buckets = backup.missing.join(", ");
-        tracing::warn!(
-            buckets,
-            "no node with these buckets could be reached: the backup lacks them"
-        );
+    for (bucket, error) in &created.failures {
+        tracing::warn!(bucket, %error, "bucket could not be backed up");
     }
     if let Some(warning) = schedule.warning(&repository) {
         tracing::warn!(to = config.to, warning, "look at the backups");

@@ -75,12 +75,14 @@ metrics! {
 
 metrics! {
     /// The scheduled backups.
-    Backups(status: &BackupStatus) {
+    Backups(status: &BackupStatus, missing_buckets: u64) {
         backup_failures: Counter = status.failures,
             "Scheduled backups of this node that failed";
         backup_last_timestamp_seconds: Gauge = status.last_s,
             "When the latest scheduled backup of any node began, in seconds since the Unix epoch; \
              0 if there is none";
+        backup_missing_buckets: Gauge = missing_buckets,
+            "Buckets that the latest backup lacks, because they could not be read";
     }
 }
 

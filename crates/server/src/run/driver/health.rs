@@ -198,7 +198,8 @@ impl Driver {
         let (node_connections, client_connections) = self.connections.counts();
         let dialled = self.connections.all_dialled();
         if let Some(backup) = &host.backup {
-            self.metrics.backups.update(backup);
+            let missing_buckets = self.config.backups.missing_buckets();
+            self.metrics.backups.update(backup, missing_buckets);
         }
         if let Some(largest) = self.node.largest_partition() {
             self.metrics.partitions.update(&largest);

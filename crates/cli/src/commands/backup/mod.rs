@@ -1,6 +1,8 @@
 //! `quorate backup`
 
-use std::collections::BTreeMap;
+mod restore;
+mod verify;
+
 use std::future::Future;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -11,11 +13,13 @@ use clap::{Args, Subcommand};
 use nix::unistd::{Gid, Uid, geteuid};
 use quorate_backup::{
     Backups, CreateOptions, Created, Damage, Error, KeepRule, Key, Manifest, Progress,
-    PruneOptions, Repository, RestoreOptions, directory_of,
+    PruneOptions, Repository, directory_of,
 };
-use quorate_protocol::{parse_timestamp, span_text, timestamp_text};
+use quorate_protocol::{span_text, timestamp_text};
 use serde_json::json;
 
+use self::restore::Restore;
+use self::verify::Verify;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, human_bytes, remark};
@@ -67,7 +71,8 @@ struct KeyArgs {
 
 /// Back up all buckets
 ///
-/// If the last backup was interrupted, this one continues it.
+/// If the last backup was interrupted, this one continues it. A bucket that cannot be read is left
+/// out: the backup is then partial, and the exit code is 1.
 #[derive(Args)]
 struct Create {
     /// Where to store the backup: a directory that exists, or a URL
@@ -86,51 +91,6 @@ struct Create {
     key: KeyArgs,
 }
 
-/// Restore a backup into this cluster
-///
-/// The cluster may have any number of nodes. Buckets that have keys already are not touched:
-/// restore them under another name, with --bucket and --as. A bucket is left out if this cluster
-/// has none of its regions, and the exit code is then 1.
-#[derive(Args)]
-struct Restore {
-    /// The place of the backups
-    #[arg(long, value_name = "PLACE")]
-    from: String,
-
-    /// Restore the latest backup that began at this time or earlier, such as 2030-01-31T12:00:00Z
-    /// [default: the latest]
-    #[arg(long, value_name = "TIME", value_parser = parse_timestamp, overrides_with = "at")]
-    at: Option<u64>,
-
-    /// Restore a backup of the cluster whose id begins with this, if there are several
-    #[arg(long = "cluster", value_name = "ID", overrides_with = "from_cluster")]
-    from_cluster: Option<String>,
-
-    /// Only this bucket; separate several by commas [default: all]
-    #[arg(long = "bucket", value_name = "BUCKET", value_delimiter = ',')]
-    buckets: Vec<String>,
-
-    /// The new name of the bucket, if only one is restored
-    #[arg(long = "as", value_name = "NAME", requires = "buckets")]
-    new_name: Option<String>,
-
-    /// Continue an interrupted restore: it replaces no value that a key has
-    #[arg(long = "continue")]
-    continues: bool,
-
-    /// Also restore the tokens and certificates of clients, from the latest backup; those of this
-    /// cluster stay. Tokens that were revoked after that backup are valid again
-    #[arg(long)]
-    credentials: bool,
-
-    /// The maximum rate at which values are written; 0: no limit
-    #[arg(long, value_name = "BYTES", default_value_t = 0)]
-    bytes_per_second: u64,
-
-    #[command(flatten)]
-    key: KeyArgs,
-}
-
 /// List the backups
 #[derive(Args)]
 struct List {
@@ -142,28 +102,9 @@ struct List {
     key: KeyArgs,
 }
 
-/// Read backups completely, and check that they can be restored
-///
-/// The exit code is 1 if the latest backup of a cluster is incomplete, or a backup cannot be read.
-#[derive(Args)]
-struct Verify {
-    /// The place of the backups
-    #[arg(long, value_name = "PLACE")]
-    from: String,
-
-    /// Only the latest backup that began at this time or earlier [default: all backups]
-    #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
-    at: Option<u64>,
-
-    /// Only backups of the cluster whose id begins with this
-    #[arg(long = "cluster", value_name = "ID")]
-    of_cluster: Option<String>,
-
-    #[command(flatten)]
-    key: KeyArgs,
-}
-
 /// Delete old backups, and free their space at once
+///
+/// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
 ///
 /// Do not delete a backup while somebody restores it. The nodes leave its files for another day.
 #[derive(Args)]
@@ -355,6 +296,7 @@ impl Create {
             manifest,
             is_continued,
             is_first,
+            failures,
         } = created;
         if is_first {
             let to = &self.to;
@@ -371,29 +313,36 @@ impl Create {
                 "a region cannot be reached: the backup may lack the latest writes of its clients",
             );
         }
-        for bucket in manifest.clients_buckets().filter(|bucket| bucket.is_stale) {
-            let name = &bucket.name;
-            remark(&format!(
-                "no node with bucket '{name}' can be reached: the backup has it as the previous one"
-            ));
+        for (bucket, error) in &failures {
+            remark(&format!("left out bucket '{bucket}': {error}"));
         }
-        for name in &manifest.missing {
-            remark(&format!(
-                "no node with bucket '{name}' can be reached, and the last backup does not have \
-                 it: it is not in this backup"
-            ));
-        }
+        let partial = if manifest.is_partial() {
+            "partial "
+        } else {
+            ""
+        };
         let seconds = began.elapsed().as_secs_f64();
         match format {
-            Format::Json => output::json(&describe(&manifest)),
+            Format::Json => output::json(&describe(&manifest))?,
             Format::Table => output::line(&format!(
-                "backup of {}: {} in {}, {} uploaded in {seconds:.1} s",
+                "{partial}backup of {}: {} in {}, {} uploaded in {seconds:.1} s",
                 timestamp_text(manifest.started_ms),
                 count(manifest.keys(), "key"),
                 count(manifest.clients_buckets().count() as u64, "bucket"),
                 human_bytes(manifest.uploaded),
-            )),
+            ))?,
         }
+        Failure::reported_unless(!manifest.is_partial())
+    }
+}
+
+/// Whether a backup is complete, or which buckets it lacks.
+fn state(backup: &Manifest) -> String {
+    const NAMED_MAX: usize = 3;
+    match backup.missing.len() {
+        0 => "complete".to_owned(),
+        1..=NAMED_MAX => format!("partial, lacks {}", backup.missing.join(", ")),
+        missing => format!("partial, lacks {missing} buckets"),
     }
 }
 
@@ -408,6 +357,7 @@ fn describe(manifest: &Manifest) -> serde_json::Value {
         "bytes": manifest.bytes(),
         "uploaded": manifest.uploaded,
         "lacks_region": manifest.lacks_region,
+        "partial": manifest.is_partial(),
         "missing": manifest.missing,
         "buckets": buckets.collect::<Vec<_>>(),
     })
@@ -471,92 +421,6 @@ fn short(manifest: &Manifest) -> &str {
     manifest.cluster.get(..8).unwrap_or(&manifest.cluster)
 }
 
-impl Restore {
-    fn run(self, format: Format) -> Result<(), Failure> {
-        let began = Instant::now();
-        let mut buckets: BTreeMap<String, String> = BTreeMap::new();
-        for bucket in &self.buckets {
-            buckets.insert(bucket.clone(), bucket.clone());
-        }
-        if let Some(name) = &self.new_name {
-            let [bucket] = &self.buckets[..] else {
-                return Err(Failure::Usage(
-                    "--as gives one bucket another name: name only one with --bucket".to_owned(),
-                ));
-            };
-            buckets.insert(bucket.clone(), name.clone());
-        }
-        let options = RestoreOptions {
-            buckets: Some(buckets).filter(|buckets| !buckets.is_empty()),
-            continues: self.continues,
-            credentials: self.credentials,
-            bytes_per_second: limit(self.bytes_per_second),
-        };
-        let (manifest, restored) = runtime::block_on(async {
-            let client = self.key.cluster.connect().await?;
-            let repository = self.key.open(&self.from)?;
-            let backups = load(&repository, &self.from).await?;
-            let manifest = choose(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
-            let time = timestamp_text(manifest.started_ms);
-            remark(&format!("restoring the backup of {time}"));
-            let progress = Progress::default();
-            let restore =
-                quorate_backup::restore(&client, &repository, &manifest, &options, &progress);
-            let restored = watch("keys", &progress, "the restore is incomplete", restore).await;
-            if restored.is_err() && progress.keys() > 0 {
-                let cluster = short(&manifest);
-                remark(&format!(
-                    "to continue, add to the command: --at {time} --cluster {cluster} --continue"
-                ));
-            }
-            let restored = restored?;
-            Ok((manifest, restored))
-        })?;
-        for what in &restored.remarks {
-            remark(what);
-        }
-        if let Some(ms) = restored.credentials_ms {
-            let time = timestamp_text(ms);
-            remark(&format!(
-                "restored the credentials of {time}: tokens and certificates that were revoked \
-                 later are valid again. Look at `quorate access list`, and revoke them"
-            ));
-        }
-        print_damage(&restored.damage);
-        for (bucket, why) in &restored.left_out {
-            remark(&format!("left out bucket '{bucket}': {why}"));
-        }
-        for refused in &restored.refused {
-            remark(&format!("not restored: {refused}"));
-        }
-        let seconds = began.elapsed().as_secs_f64();
-        match format {
-            Format::Json => output::json(&json!({
-                "time": timestamp_text(manifest.started_ms),
-                "keys": restored.keys,
-                "present": restored.present,
-                "expired": restored.expired,
-                "lost": restored.lost,
-                "refused": restored.refused_count,
-                "left_out": Vec::from_iter(restored.left_out.keys()),
-                "damage": damage_as_json(&restored.damage),
-                "seconds": seconds,
-            }))?,
-            Format::Table => output::line(&format!(
-                "{} restored in {seconds:.1} s, {} were there already, {} have expired, {} \
-                 refused, {} lost",
-                count(restored.keys, "key"),
-                restored.present,
-                restored.expired,
-                restored.refused_count,
-                restored.lost,
-            ))?,
-        }
-        let is_whole = restored.damage.is_empty() && restored.left_out.is_empty();
-        Failure::reported_unless(is_whole && restored.refused_count == 0)
-    }
-}
-
 fn print_damage(damage: &[Damage]) {
     for Damage { file, buckets } in damage {
         remark(&format!(
@@ -588,7 +452,7 @@ impl List {
             return Ok(());
         }
         let headings = [
-            "CLUSTER", "TIME", "TOOK", "BUCKETS", "KEYS", "UPLOADED", "SIZE",
+            "CLUSTER", "TIME", "TOOK", "BUCKETS", "KEYS", "UPLOADED", "SIZE", "STATE",
         ];
         let mut table = output::table(&headings);
         for backup in &backups {
@@ -600,75 +464,10 @@ impl List {
                 backup.keys().to_string(),
                 human_bytes(backup.uploaded),
                 human_bytes(backup.bytes()),
+                state(backup),
             ]);
         }
         output::lines(&table.trim_fmt())
-    }
-}
-
-impl Verify {
-    fn run(self, format: Format) -> Result<(), Failure> {
-        let (backups, unreadable, verified) = runtime::block_on(async {
-            let repository = self.key.open(&self.from)?;
-            let found = load(&repository, &self.from).await?;
-            let cluster = self.of_cluster.as_deref();
-            let backups = match self.at {
-                None => {
-                    let is_meant = |b: &Manifest| cluster.is_none_or(|c| b.cluster.starts_with(c));
-                    found.all.into_iter().filter(is_meant).collect()
-                }
-                Some(_) => vec![choose(&found, cluster, self.at, &self.from)?],
-            };
-            let damaged = found.damaged;
-            if backups.is_empty() {
-                let what = format!("there is no such backup at {}", self.from);
-                return Err(Failure::NotFound(what));
-            }
-            let progress = Progress::default();
-            let verify = quorate_backup::verify(&repository, &backups, &progress);
-            let verified = watch("files", &progress, "nothing was changed", verify).await?;
-            Ok((backups, damaged, verified))
-        })?;
-        print_damage(&verified.damage);
-        let is_complete = |backup: &Manifest| verified.damage_of(backup).next().is_none();
-        match format {
-            Format::Json => {
-                let backups = backups.iter().map(|backup| {
-                    json!({
-                        "cluster": backup.cluster,
-                        "time": timestamp_text(backup.started_ms),
-                        "complete": is_complete(backup),
-                    })
-                });
-                output::json(&json!({
-                    "backups": backups.collect::<Vec<_>>(),
-                    "unreadable": unreadable,
-                    "files": verified.files,
-                    "bytes": verified.bytes,
-                    "damage": damage_as_json(&verified.damage),
-                }))?;
-            }
-            Format::Table => {
-                let mut table = output::table(&["CLUSTER", "TIME", "KEYS", "STATE"]);
-                for backup in &backups {
-                    let state = if is_complete(backup) {
-                        "complete"
-                    } else {
-                        "damaged"
-                    };
-                    table.add_row([
-                        short(backup).to_owned(),
-                        timestamp_text(backup.started_ms),
-                        backup.keys().to_string(),
-                        state.to_owned(),
-                    ]);
-                }
-                output::lines(&table.trim_fmt())?;
-            }
-        }
-        let latest = backups.iter().map(|backup| (&backup.cluster, backup));
-        let latest: BTreeMap<&String, &Manifest> = latest.collect();
-        Failure::reported_unless(unreadable.is_empty() && latest.into_values().all(is_complete))
     }
 }
 

@@ -1,0 +1,104 @@
+//! Checks and creates the buckets that a restore writes to.
+
+use quorate_client::{Client, Quorum};
+use quorate_protocol::Consistency;
+
+use crate::crdt_restore::CrdtRestore;
+use crate::error::Error;
+use crate::manifest::{BackedUpBucket, Manifest};
+use crate::write::{
+    create_bucket, describe, ensure_writable, is_linearizable, missing_regions_remedy,
+};
+
+/// A bucket that is ready to receive the keys of a backup.
+pub(crate) struct Target {
+    /// Its name in the backup.
+    pub(crate) source: String,
+    /// Its name in the cluster.
+    pub(crate) name: String,
+    /// The number of its keys in the backup.
+    pub(crate) keys: u64,
+    /// `None` unless it holds counters, sets or maps.
+    pub(crate) crdts: Option<CrdtRestore>,
+}
+
+impl Target {
+    /// Checks that the bucket `name` has the consistency of the backup, and that it is empty unless
+    /// the restore `continues`. Creates it with the properties of the backup.
+    pub(crate) async fn prepare(
+        client: &Client,
+        manifest: &Manifest,
+        bucket: &BackedUpBucket,
+        name: &str,
+        continues: bool,
+        now_ms: u64,
+        remarks: &mut Vec<String>,
+    ) -> Result<Target, Error> {
+        check_consistency(client, bucket, name).await?;
+        let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
+        let first = first.await;
+        let first = first.map_err(Error::cluster(format!("cannot list '{name}'")))?;
+        if !first.is_empty() && !continues {
+            return Err(Error::Refused(format!(
+                "bucket '{name}' has keys already: restore it under another name with --bucket \
+                 '{}' --as NEW. Only if a restore into '{name}' was interrupted, add --continue",
+                bucket.name
+            )));
+        }
+        if let Some(properties) = &bucket.properties {
+            let created = create_bucket(client, name, properties).await;
+            let remark = match created.map_err(Error::cluster(format!("cannot create '{name}'"))) {
+                Err(error) if error.has_no_replicas() => {
+                    let remedy = missing_regions_remedy(name, properties);
+                    return Err(Error::Refused(format!(
+                        "{error}. {remedy}. Then restore only this bucket, with --bucket"
+                    )));
+                }
+                created => created?,
+            };
+            // Another client may have created the bucket first.
+            check_consistency(client, bucket, name).await?;
+            remarks.extend(remark);
+        } else {
+            let created = ensure_writable(client, name).await;
+            remarks.extend(created.map_err(Error::cluster(format!("cannot create '{name}'")))?);
+        }
+        let crdts = CrdtRestore::begin(client, manifest, name, continues, now_ms).await;
+        let crdts = crdts.map_err(Error::cluster(format!("cannot begin to restore '{name}'")))?;
+        if crdts.as_ref().is_some_and(|c| c.merges_until_ms <= now_ms) {
+            remarks.push(format!(
+                "bucket '{name}' has no unfinished restore of this backup from the last 23 hours, \
+                 so its keys that have a value get nothing from the backup"
+            ));
+        }
+        Ok(Target {
+            source: bucket.name.clone(),
+            name: name.to_owned(),
+            keys: bucket.keys,
+            crdts,
+        })
+    }
+}
+
+/// Rejects a bucket that was created with another consistency than the backup has.
+async fn check_consistency(
+    client: &Client,
+    bucket: &BackedUpBucket,
+    name: &str,
+) -> Result<(), Error> {
+    let existing = describe(client, name).await;
+    let existing = existing.map_err(Error::cluster(format!("cannot describe '{name}'")))?;
+    let wanted = if bucket.properties.as_deref().is_some_and(is_linearizable) {
+        Consistency::Linearizable
+    } else {
+        Consistency::Eventual
+    };
+    if !existing.created || existing.consistency == wanted {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "consistency mismatch: '{name}' is {} in the cluster, and {wanted} in the backup. Drop it \
+         first, or restore it under another name with --bucket '{}' --as NEW",
+        existing.consistency, bucket.name
+    )))
+}

@@ -1,0 +1,407 @@
+//! A bucket that cannot be backed up or restored does not affect the others.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_access::{ACCESS_KEY, AccessTable};
+use quorate_backup::{
+    Backups, Clock, CreateOptions, Created, Error, Key, Manifest, Next, Progress, PruneOptions,
+    Repository, RestoreOptions, Restored, Schedule, create, create_bucket, prune, restore,
+};
+use quorate_client::Client;
+use quorate_client::internal::{self, InProcess};
+use quorate_protocol::{Answer, CLUSTER_BUCKET, Header, Refusal, Request};
+use quorate_ring::{Layout, NodeId};
+use quorate_testing::Cluster;
+use tokio::sync::oneshot;
+
+/// Rejects some requests, and passes the others on to a cluster.
+struct Proxy<F> {
+    client: Client,
+    reject: F,
+}
+
+impl<F> fmt::Debug for Proxy<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Proxy")
+    }
+}
+
+impl<F: Fn(&Request) -> Option<Refusal> + Send + Sync> InProcess for Proxy<F> {
+    fn layout(&self) -> Layout {
+        Layout::clone(&self.client.layout())
+    }
+
+    fn is_running(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn ask(
+        &self,
+        _: NodeId,
+        _: Header,
+        request: Request,
+        answer: oneshot::Sender<Answer>,
+    ) -> Result<(), String> {
+        let (client, refusal) = (self.client.for_commands(), (self.reject)(&request));
+        tokio::spawn(async move {
+            let response = match refusal {
+                Some(refusal) => Answer::Refused(refusal),
+                None => client.call(request, None).await.unwrap_or_else(|error| {
+                    Answer::Refused(internal::refusal(&error).expect("a refusal").clone())
+                }),
+            };
+            let _ = answer.send(response);
+        });
+        Ok(())
+    }
+}
+
+fn proxy(
+    client: &Client,
+    reject: impl Fn(&Request) -> Option<Refusal> + Send + Sync + 'static,
+) -> Client {
+    let client = client.clone();
+    Client::in_process(Arc::new(Proxy { client, reject }))
+}
+
+fn unavailable() -> Refusal {
+    Refusal::Unavailable {
+        needed: 2,
+        answered: 1,
+        regions: Vec::new(),
+    }
+}
+
+/// A client that cannot list these buckets.
+fn without(client: &Client, buckets: &'static [&'static str]) -> Client {
+    proxy(client, move |request| match request {
+        Request::List(list) if buckets.contains(&&*list.bucket) => Some(unavailable()),
+        _ => None,
+    })
+}
+
+/// Keeps all backups of a test within one day.
+#[derive(Debug)]
+struct StoppedClock;
+
+impl Clock for StoppedClock {
+    fn now_ms(&self) -> u64 {
+        1_900_000_000_000
+    }
+
+    fn elapsed(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+struct Destination {
+    _dir: tempfile::TempDir,
+    repository: Repository,
+}
+
+impl Destination {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = Repository::open(dir.path().to_str().unwrap(), Key::generate()).unwrap();
+        Destination {
+            _dir: dir,
+            repository: repository.with_clock(Arc::new(StoppedClock)),
+        }
+    }
+
+    async fn try_back_up(&self, client: &Client) -> Result<Created, Error> {
+        let options = CreateOptions {
+            attempts: 2,
+            ..CreateOptions::default()
+        };
+        create(client, &self.repository, options, &Progress::default()).await
+    }
+
+    async fn back_up(&self, client: &Client) -> Manifest {
+        self.try_back_up(client).await.unwrap().manifest
+    }
+
+    async fn restore_with(
+        &self,
+        client: &Client,
+        backup: &Manifest,
+        options: &RestoreOptions,
+    ) -> Restored {
+        let progress = Progress::default();
+        let restored = restore(client, &self.repository, backup, options, &progress);
+        restored.await.unwrap()
+    }
+
+    async fn restore(&self, client: &Client, backup: &Manifest) -> Restored {
+        let options = RestoreOptions::default();
+        self.restore_with(client, backup, &options).await
+    }
+
+    /// Prunes by the rule `1d`, and returns the numbers of the remaining backups.
+    async fn prune(&self) -> Vec<u64> {
+        let options = PruneOptions {
+            at_once: true,
+            ..PruneOptions::default()
+        };
+        let rule = "1d".parse().unwrap();
+        prune(&self.repository, &rule, options).await.unwrap();
+        let backups = Backups::load(&self.repository).await.unwrap().all;
+        backups.iter().map(|backup| backup.number).collect()
+    }
+}
+
+async fn create_with(client: &Client, bucket: &str, properties: &[(&str, &str)]) {
+    let properties = properties.iter();
+    let properties = Vec::from_iter(properties.map(|&(name, text)| (name.into(), text.into())));
+    create_bucket(client, bucket, &properties).await.unwrap();
+}
+
+async fn put_into(client: &Client, buckets: &[&str]) {
+    for bucket in buckets {
+        client.bucket(*bucket).put("k", "v").await.unwrap();
+    }
+}
+
+async fn contents(client: &Client, bucket: &str) -> BTreeMap<String, Vec<u8>> {
+    let (bucket, mut all) = (client.bucket(bucket), BTreeMap::new());
+    for key in bucket.keys().await.unwrap() {
+        let found = bucket.get(&key).await.unwrap().unwrap();
+        all.insert(key, found.one().unwrap().data.to_vec());
+    }
+    all
+}
+
+fn only(bucket: &str) -> RestoreOptions {
+    RestoreOptions {
+        buckets: Some([(bucket.to_owned(), bucket.to_owned())].into()),
+        ..RestoreOptions::default()
+    }
+}
+
+#[tokio::test]
+async fn with_a_node_down_only_the_buckets_that_need_it_are_missing() {
+    let (old, new) = (Cluster::start(3), Cluster::start(1));
+    let (client, new) = (old.client_at(1), new.client());
+    create_with(&client, "b-single", &[("n", "1")]).await;
+    create_with(&client, "c-strict", &[("pr", "all")]).await;
+    put_into(&client, &["a", "z"]).await;
+    old.stop(3);
+    let to = Destination::new();
+    let created = to.try_back_up(&client).await.unwrap();
+    let backup = created.manifest;
+    assert_eq!(backup.missing, ["b-single", "c-strict"]);
+    assert!(created.failures.keys().eq(&backup.missing));
+
+    let restored = to.restore_with(&new, &backup, &only("c-strict")).await;
+    assert_eq!(restored.missing, ["c-strict"]);
+    let restored = to.restore(&new, &backup).await;
+    assert_eq!((restored.keys, &restored.missing), (2, &backup.missing));
+    assert!(!restored.is_complete());
+    new.bucket("a").drop().await.unwrap();
+    let restored = to.restore_with(&new, &backup, &only("a")).await;
+    assert!(restored.is_complete(), "{restored:?}");
+}
+
+#[tokio::test]
+async fn a_backup_that_can_read_no_bucket_fails() {
+    let cluster = Cluster::start(3);
+    let client = cluster.client_at(1);
+    put_into(&client, &["a"]).await;
+    cluster.isolate(1);
+    let to = Destination::new();
+    let error = to.try_back_up(&client).await.unwrap_err();
+    assert!(matches!(error, Error::Cluster { .. }), "{error}");
+    assert!(Backups::load(&to.repository).await.unwrap().all.is_empty());
+}
+
+#[tokio::test]
+async fn a_failed_bucket_does_not_lower_the_read_quorum_of_others() {
+    let cluster = Cluster::in_regions(&["eu", "us"]);
+    let client = cluster.client_at(1);
+    put_into(&client, &["a", "z"]).await;
+    let backup = Destination::new().back_up(&without(&client, &["a"])).await;
+    assert_eq!(backup.missing, ["a"]);
+    assert!(!backup.lacks_region);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_backup_builds_on_one_whose_bucket_failed_halfway() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    let large = old.bucket("large");
+    // With this many keys, the bucket is read partition by partition.
+    for i in 0..600 {
+        large.put(format!("key-{i}"), "first").await.unwrap();
+    }
+    put_into(&old, &["z"]).await;
+    let to = Destination::new();
+    to.back_up(&old).await;
+    for i in 0..30 {
+        large.put(format!("key-{i}"), "second").await.unwrap();
+        large.delete(format!("key-{}", 100 + i)).await.unwrap();
+    }
+    let half = old.layout().partitions() / 2;
+    let failing = proxy(&old, move |request| match request {
+        Request::List(list) if list.partition.is_some_and(|p| p.0 >= half) => Some(unavailable()),
+        _ => None,
+    });
+    let partial = to.back_up(&failing).await;
+    assert_eq!(partial.missing, ["large"]);
+    assert!(partial.uploaded > 0, "it has some of the changes");
+    assert_eq!(to.restore(&new, &partial).await.keys, 1);
+    assert!(contents(&new, "large").await.is_empty());
+
+    for i in 0..15 {
+        large.delete(format!("key-{i}")).await.unwrap();
+        let key = format!("key-{}", 100 + i);
+        large.put(key, "third").await.unwrap();
+    }
+    let next = to.back_up(&old).await;
+    assert_eq!(to.prune().await, [3]);
+    let restored = to.restore_with(&new, &next, &only("large")).await;
+    assert!(restored.is_complete(), "{restored:?}");
+    assert_eq!((restored.keys, next.keys()), (570, 571));
+    assert_eq!(contents(&new, "large").await, contents(&old, "large").await);
+}
+
+#[tokio::test]
+async fn partial_backups_displace_neither_a_complete_one_nor_a_last_copy() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    put_into(&old, &["a", "z"]).await;
+    let to = Destination::new();
+    to.back_up(&old).await;
+    let complete = to.back_up(&old).await;
+    put_into(&old, &["late"]).await;
+    to.back_up(&without(&old, &["z"])).await;
+    assert_eq!(to.prune().await, [2, 3]);
+    // The fourth backup has the last copies of both buckets.
+    to.back_up(&without(&old, &["a"])).await;
+    to.back_up(&without(&old, &["late", "z"])).await;
+    to.back_up(&without(&old, &["late", "z"])).await;
+    assert_eq!(to.prune().await, [2, 4, 6]);
+    assert_eq!(to.prune().await, [2, 4, 6]);
+
+    let backups = Backups::load(&to.repository).await.unwrap();
+    let last_copy = backups.latest_with(&complete.cluster, "late").unwrap();
+    assert_eq!(last_copy.number, 4);
+    let restored = to.restore_with(&new, last_copy, &only("late")).await;
+    assert_eq!(restored.keys, 1);
+    assert_eq!(to.restore(&new, &complete).await.keys, 2);
+    to.back_up(&old).await;
+    assert_eq!(to.prune().await, [7]);
+}
+
+#[tokio::test]
+async fn every_schedule_warns_until_the_latest_backup_is_complete() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    put_into(&client, &["a", "z"]).await;
+    let to = Destination::new();
+    let mut schedule = Schedule::new(Duration::from_secs(3_600), None);
+    let id = to.back_up(&without(&client, &["a"])).await.cluster;
+    let next = schedule.look(&to.repository, &id, Duration::ZERO).await;
+    assert!(matches!(next.unwrap(), Next::Due(_)));
+    assert_eq!(schedule.missing_buckets(), ["a"]);
+    let warning = schedule.warning(&to.repository).unwrap();
+    assert!(warning.contains("partial, because 'a'"), "{warning}");
+
+    let created = schedule.back_up(&client, &to.repository, CreateOptions::default());
+    created.await.unwrap();
+    assert!(schedule.missing_buckets().is_empty());
+    assert_eq!(schedule.warning(&to.repository), None);
+}
+
+#[tokio::test]
+async fn credentials_come_from_the_latest_backup_that_has_them() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    let own = old.for_commands().bucket(CLUSTER_BUCKET);
+    let table = AccessTable::default().encode();
+    own.put(ACCESS_KEY, table).await.unwrap();
+    put_into(&old, &["a"]).await;
+    let (to, failing) = (Destination::new(), without(&old, &[CLUSTER_BUCKET]));
+    let options = RestoreOptions {
+        credentials: true,
+        continues: true,
+        ..RestoreOptions::default()
+    };
+    let first = to.back_up(&failing).await;
+    let restored = to.restore_with(&new, &first, &options).await;
+    assert_eq!(restored.keys, 1);
+    assert!(restored.left_out.keys().eq([CLUSTER_BUCKET]));
+
+    to.back_up(&old).await;
+    let third = to.back_up(&failing).await;
+    let restored = to.restore_with(&new, &third, &options).await;
+    assert!(restored.is_complete() && restored.credentials_ms.is_some());
+}
+
+#[tokio::test]
+async fn a_bucket_that_cannot_be_created_or_has_keys_is_left_out() {
+    let (old, new) = (Cluster::start(3), Cluster::start(3));
+    let (old, client) = (old.client(), new.client_at(1));
+    create_with(&old, "locks", &[("consistency", "linearizable")]).await;
+    put_into(&old, &["a", "in-use", "locks", "z"]).await;
+    let to = Destination::new();
+    let backup = to.back_up(&old).await;
+    put_into(&client, &["in-use"]).await;
+    new.stop(3);
+    let restored = to.restore(&client, &backup).await;
+    assert!(
+        restored.left_out.keys().eq(["in-use", "locks"]),
+        "{restored:?}"
+    );
+    assert_eq!(restored.keys, 2);
+    assert!(contents(&client, "locks").await.is_empty());
+}
+
+#[tokio::test]
+async fn a_restore_does_not_change_consistency() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    let (redis, linearizable) = (("kind", "redis"), ("consistency", "linearizable"));
+    create_with(&old, "locks", &[linearizable]).await;
+    create_with(&old, "redis-0", &[redis, linearizable]).await;
+    put_into(&old, &["locks", "plain", "z"]).await;
+    let to = Destination::new();
+    let backup = to.back_up(&old).await;
+    create_with(&new, "locks", &[]).await;
+    create_with(&new, "plain", &[linearizable]).await;
+    create_with(&new, "redis-0", &[redis]).await;
+    let restored = to.restore(&new, &backup).await;
+    assert_eq!(restored.keys, 1);
+    for bucket in ["locks", "plain", "redis-0"] {
+        let why = &restored.left_out[bucket];
+        assert!(why.starts_with("consistency mismatch"), "{why}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restore_creates_a_dropped_bucket_but_fails_one_that_is_dropped_meanwhile() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    create_with(&old, "dropped", &[("kind", "lww")]).await;
+    put_into(&old, &["dropped", "implicit", "z"]).await;
+    old.bucket("implicit").put("other", "v").await.unwrap();
+    let to = Destination::new();
+    let backup = to.back_up(&old).await;
+    create_with(&new, "implicit", &[("kind", "lww")]).await;
+    new.bucket("implicit").drop().await.unwrap();
+    let strict = proxy(&new, |request| match request {
+        Request::Write(write) if write.keys[0].bucket == "dropped" => {
+            Some(Refusal::NotFound("dropped".to_owned()))
+        }
+        _ => None,
+    });
+    let restored = to.restore(&strict, &backup).await;
+    assert!(restored.left_out.keys().eq(["dropped"]), "{restored:?}");
+    assert!(restored.left_out["dropped"].contains("--continue"));
+    assert_eq!(restored.keys, 3);
+    assert!(!new.bucket("z").properties().await.unwrap().is_created());
+}

@@ -1,0 +1,161 @@
+//! `quorate backup restore`
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use clap::Args;
+use quorate_backup::{Progress, RestoreOptions};
+use quorate_protocol::{parse_timestamp, timestamp_text};
+use serde_json::json;
+
+use super::{KeyArgs, choose, count, damage_as_json, limit, load, print_damage, short, watch};
+use crate::failure::Failure;
+use crate::output::{self, Format, remark};
+use crate::runtime;
+
+/// Restore a backup into this cluster
+///
+/// The cluster may have any number of nodes. Buckets that have keys already are not touched:
+/// restore them under another name, with --bucket and --as. A bucket is also left out if it exists
+/// with another consistency, if this cluster cannot create or write it, or if the backup is partial
+/// and lacks it. All other buckets are restored, and the exit code is then 1.
+#[derive(Args)]
+pub(super) struct Restore {
+    /// The place of the backups
+    #[arg(long, value_name = "PLACE")]
+    from: String,
+
+    /// Restore the latest backup that began at this time or earlier, such as 2030-01-31T12:00:00Z
+    /// [default: the latest]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp, overrides_with = "at")]
+    at: Option<u64>,
+
+    /// Restore a backup of the cluster whose id begins with this, if there are several
+    #[arg(long = "cluster", value_name = "ID", overrides_with = "from_cluster")]
+    from_cluster: Option<String>,
+
+    /// Only this bucket; separate several by commas [default: all]
+    #[arg(long = "bucket", value_name = "BUCKET", value_delimiter = ',')]
+    buckets: Vec<String>,
+
+    /// The new name of the bucket, if only one is restored
+    #[arg(long = "as", value_name = "NAME", requires = "buckets")]
+    new_name: Option<String>,
+
+    /// Continue an interrupted restore: it replaces no value that a key has
+    #[arg(long = "continue")]
+    continues: bool,
+
+    /// Also restore the tokens and certificates of clients, from the latest backup; those of this
+    /// cluster stay. Tokens that were revoked after that backup are valid again
+    #[arg(long)]
+    credentials: bool,
+
+    /// The maximum rate at which values are written; 0: no limit
+    #[arg(long, value_name = "BYTES", default_value_t = 0)]
+    bytes_per_second: u64,
+
+    #[command(flatten)]
+    key: KeyArgs,
+}
+
+impl Restore {
+    pub(super) fn run(self, format: Format) -> Result<(), Failure> {
+        let began = Instant::now();
+        let mut buckets: BTreeMap<String, String> = BTreeMap::new();
+        for bucket in &self.buckets {
+            buckets.insert(bucket.clone(), bucket.clone());
+        }
+        if let Some(name) = &self.new_name {
+            let [bucket] = &self.buckets[..] else {
+                return Err(Failure::Usage(
+                    "--as gives one bucket another name: name only one with --bucket".to_owned(),
+                ));
+            };
+            buckets.insert(bucket.clone(), name.clone());
+        }
+        let options = RestoreOptions {
+            buckets: Some(buckets).filter(|buckets| !buckets.is_empty()),
+            continues: self.continues,
+            credentials: self.credentials,
+            bytes_per_second: limit(self.bytes_per_second),
+        };
+        let (backups, manifest, restored) = runtime::block_on(async {
+            let client = self.key.cluster.connect().await?;
+            let repository = self.key.open(&self.from)?;
+            let backups = load(&repository, &self.from).await?;
+            let manifest = choose(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
+            let time = timestamp_text(manifest.started_ms);
+            remark(&format!("restoring the backup of {time}"));
+            let progress = Progress::default();
+            let restore =
+                quorate_backup::restore(&client, &repository, &manifest, &options, &progress);
+            let restored = watch("keys", &progress, "the restore is incomplete", restore).await;
+            if restored.is_err() && progress.keys() > 0 {
+                let cluster = short(&manifest);
+                remark(&format!(
+                    "to continue, add to the command: --at {time} --cluster {cluster} --continue"
+                ));
+            }
+            let restored = restored?;
+            Ok((backups, manifest, restored))
+        })?;
+        for what in &restored.remarks {
+            remark(what);
+        }
+        if let Some(ms) = restored.credentials_ms {
+            let time = timestamp_text(ms);
+            remark(&format!(
+                "restored the credentials of {time}: tokens and certificates that were revoked \
+                 later are valid again. Look at `quorate access list`, and revoke them"
+            ));
+        }
+        print_damage(&restored.damage);
+        for (bucket, why) in &restored.left_out {
+            remark(&format!("left out bucket '{bucket}': {why}"));
+        }
+        let mut missing = Vec::new();
+        for bucket in &restored.missing {
+            let latest = backups.latest_with(&manifest.cluster, bucket);
+            let time = latest.map(|latest| timestamp_text(latest.started_ms));
+            let hint = match &time {
+                Some(time) => format!(
+                    "Restore it from the latest backup that has it: --at {time} --bucket '{bucket}'"
+                ),
+                None => "No backup has it".to_owned(),
+            };
+            remark(&format!(
+                "the backup is partial, and lacks bucket '{bucket}'. {hint}"
+            ));
+            missing.push(json!({ "bucket": bucket, "latest_backup": time }));
+        }
+        for refused in &restored.refused {
+            remark(&format!("not restored: {refused}"));
+        }
+        let seconds = began.elapsed().as_secs_f64();
+        match format {
+            Format::Json => output::json(&json!({
+                "time": timestamp_text(manifest.started_ms),
+                "keys": restored.keys,
+                "present": restored.present,
+                "expired": restored.expired,
+                "lost": restored.lost,
+                "refused": restored.refused_count,
+                "left_out": Vec::from_iter(restored.left_out.keys()),
+                "missing": missing,
+                "damage": damage_as_json(&restored.damage),
+                "seconds": seconds,
+            }))?,
+            Format::Table => output::line(&format!(
+                "{} restored in {seconds:.1} s, {} were there already, {} have expired, {} \
+                 refused, {} lost",
+                count(restored.keys, "key"),
+                restored.present,
+                restored.expired,
+                restored.refused_count,
+                restored.lost,
+            ))?,
+        }
+        Failure::reported_unless(restored.is_complete())
+    }
+}
