@@ -20,7 +20,7 @@
 //!   does not end it while the nodes that contradict the clock are down.
 //! - An outvoted node does not confirm the clock of a node that has just started.
 //! - A node that is alone compares its clock with the time that others have last confirmed. Without
-//!   such a confirmation since its start, it refuses too.
+//!   such a confirmation since its start, it refuses too, unless it is the cluster's only member.
 //!
 //! A node whose clock is off still accepts reads, and writes that store no time. For these, an
 //! outvoted node uses the median, and any other node uses its own clock.

@@ -14,7 +14,17 @@ use crate::replica::rows::meta;
 impl NodeContext {
     /// Whether this node's wall clock is right.
     pub(crate) fn clock_state(&self) -> ClockState {
-        self.clocks.state(self.nodes_with_clocks() > 1)
+        match self.clocks.state(self.nodes_with_clocks() > 1) {
+            // A single node has no clock to compare with, so its own counts as right. That stays so
+            // while the first other nodes join, until their clocks contradict it.
+            ClockState::Unchecked if self.is_only_member() => ClockState::Right,
+            state => state,
+        }
+    }
+
+    /// Whether the oldest live layout has no node but this one.
+    fn is_only_member(&self) -> bool {
+        matches!(self.layouts.current().nodes(), [only] if only.id == self.config.me)
     }
 
     /// Loads the majority that has outvoted this node's clock before its start, if there was one.

@@ -132,6 +132,41 @@ fn lww_writes_are_refused_until_clocks_were_compared() {
     c.store(2, put(KEY, "v"));
 }
 
+/// The joining nodes may report their clocks late, or may not run yet.
+#[test]
+fn a_single_node_keeps_its_clock_while_the_first_nodes_join() {
+    let mut c = Cluster::with_room(1, 2, calm());
+    c.create_with_kind(BucketKind::Lww);
+    c.set_clocks(0);
+    (1..3).for_each(|at| c.disconnect(at));
+    c.store(0, put(KEY, "alone"));
+    c.apply(0, layout_of(2, 0..3, &[]));
+    assert_eq!(c.nodes[0].inspect().clock_fault(), None);
+    (1..3).for_each(|at| c.reconnect(at));
+    c.store(0, put(KEY, "growing"));
+
+    // Their clocks count as soon as they are known.
+    set_ahead(&mut c, 0..1, YEAR_MS);
+    refused(&mut c, 0, put(KEY, "v"), "ahead of the clocks");
+}
+
+/// The nodes are connected before the change, and report their clocks only in their next round.
+#[test]
+fn growing_from_one_node_rejects_no_write() {
+    let mut c = Cluster::with_room(1, 2, calm());
+    c.create_with_kind(BucketKind::Lww);
+    c.set_clocks(0);
+    c.quietly(|c| c.run_for(2 * SECOND));
+    c.apply(0, layout_of(2, 0..3, &[]));
+    for _ in 0..30 {
+        for at in 0..3 {
+            assert!(c.call_and_wait(at, put(KEY, "v")).is_written());
+        }
+        c.quietly(|c| c.run_for(SECOND / 4));
+    }
+    assert_eq!(c.versions(0), (2, None));
+}
+
 // ---- Nodes that are down ----
 
 /// Sets the clocks of these nodes ahead of the right time, and lets them report that.
