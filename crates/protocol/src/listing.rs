@@ -169,6 +169,9 @@ pub struct Scan {
     /// Whether the client asks for a [superseded](crate::Superseded) generation. Otherwise,
     /// the replica refuses to scan one.
     pub superseded: bool,
+    /// Whether a replica that may have lost acknowledged writes must reject the scan, as for
+    /// [`Read::strict`](crate::Read::strict).
+    pub strict: bool,
 }
 
 /// The reply to a [`Scan`].

@@ -204,11 +204,6 @@ impl<'a> Terms<'a> {
         })
     }
 
-    /// The quorum of a read, if only primaries may answer it.
-    pub(crate) fn strict_read(&self) -> Result<QuorumSpec, Refusal> {
-        self.read().map(|terms| terms.r.and(terms.pr))
-    }
-
     /// Whether a read of a linearizable bucket asks for more replicas than a majority.
     pub(crate) fn exceeds_read_majority(&self) -> bool {
         let replicas = self.placement.readers_with_dead(self.partition);

@@ -348,11 +348,30 @@ fn a_listing_with_values_returns_what_gets_return() {
     assert_matches!(c.refused_at_once(0, beyond), Refusal::Impossible(_));
 }
 
+/// The node cannot verify that it has lost no writes, which a listing with `r=1` may miss anyway.
+#[test]
+fn a_restarted_lone_survivor_lists_with_r_1() {
+    let mut c = Cluster::at_rest(3, calm());
+    c.store(0, put("k", "v").with(w(3)));
+    c.disconnect(0);
+    c.stop_and_start(0);
+    c.run_for(2 * SECOND);
+    let with_pr = |pr| {
+        let mut list = list("", 10);
+        (list.options.r, list.options.pr) = (Some(Quorum::Count(1)), pr);
+        Request::List(list)
+    };
+    assert_eq!(keys(&mut c, 0, with_pr(None)), ["k"]);
+    let strict = c.call_and_wait(0, with_pr(Some(Quorum::Count(1))));
+    assert_matches!(strict, Answer::QuorumTimeout(_));
+}
+
 #[test]
 fn a_scan_at_a_node_that_is_no_replica_is_refused() {
     let mut c = Cluster::of(5);
     let scan = Scan {
         superseded: false,
+        strict: true,
         set: c.vnode("k").set,
         bucket: BucketId::new(BUCKET, 0),
         kind: BucketKind::Register,

@@ -195,6 +195,8 @@ pub(crate) struct ListQuery {
     pub(crate) set: ReplicaSetId,
     /// The grouping of the bucket when the listing began.
     pub(crate) grouping: Grouping,
+    /// Whether replicas that may have lost acknowledged writes must reject the scans.
+    pub(crate) is_strict: bool,
 }
 
 impl ListState {

@@ -69,6 +69,7 @@ impl Coordinator {
             }
         };
         let mut parts = Vec::with_capacity(partitions.len());
+        let mut is_strict = change.is_some() || policy.is_linearizable();
         for partition in partitions.map(Partition) {
             let replicas = policy.placement.readers(partition);
             let terms = Terms {
@@ -80,7 +81,10 @@ impl Coordinator {
                 origin: None,
                 homes: &[],
             };
-            let needed = terms.strict_read()?;
+            let read = terms.read()?;
+            is_strict |= read.is_strict();
+            // Only primaries answer scans.
+            let needed = read.r.and(read.pr);
             if needed.quorum_state(|n| cx.is_up(n) || n == cx.config.me, |_| false)
                 != QuorumState::Reached
             {
@@ -107,6 +111,7 @@ impl Coordinator {
             },
             range,
             list,
+            is_strict,
         };
         let mut state = ListState::new(asked, parts.into_iter());
         state.change = change;
@@ -262,6 +267,7 @@ impl Coordinator {
                 records: ask.records,
                 listed: ask.listed.clone(),
                 superseded: Superseded::parse_name(&list.query.list.bucket).is_some(),
+                strict: list.query.is_strict,
             });
             let scan_id = cx.fresh_id();
             list.note_scan(scan_id, ask);
@@ -399,7 +405,7 @@ impl Coordinator {
             // Keys that are marked as corrupt do not matter in the first scan. If `r` is above 1,
             // other replicas are asked too. If they disagree, the second scan refuses such keys.
             // With `r=1`, a listing may miss keys anyway.
-            cx.replica.check_ready(vnode, true)?;
+            cx.replica.check_ready(vnode, scan.strict)?;
             if !scan.listed.is_empty() {
                 cx.replica.check_range(vnode, scan)?;
             }

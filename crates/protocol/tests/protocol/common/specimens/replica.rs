@@ -62,6 +62,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
             "scan",
             ReplicaRequest::Scan(Scan {
                 superseded: false,
+                strict: true,
                 set: vnode.set,
                 bucket,
                 kind: BucketKind::Register,
