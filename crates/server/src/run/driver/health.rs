@@ -7,6 +7,7 @@ use quorate_protocol::{Symptom, Traffic};
 use quorate_rocks::is_transient;
 use quorate_storage::Stats;
 
+use super::recovery::RecoveryLog;
 use super::{Driver, wall_clock};
 use crate::host::neighbours::Neighbours;
 use crate::observe::metrics::Measurements;
@@ -30,6 +31,7 @@ pub(super) struct HealthLog {
     busy: (Duration, Duration),
     /// The number of faults at the last check.
     faults: usize,
+    pub(super) recovery: RecoveryLog,
 }
 
 impl HealthLog {
@@ -182,6 +184,7 @@ impl Driver {
         let (node, faults) = (&self.config.name, self.node.faults());
         self.health.log_full_disk(node, sample);
         self.health.log_symptom(node, symptom);
+        self.health.recovery.log(node, uptime, &status);
         self.health.log_faults(node, uptime, &faults);
         let marker = &mut self.config.marker;
         if marker.has_unrecorded_loss()

@@ -54,6 +54,7 @@ mod notify;
 mod outgoing;
 mod overload;
 mod processes;
+mod recovery;
 mod requests;
 mod roster;
 mod send_queues;

@@ -1,7 +1,7 @@
 //! Executes the outputs of the core, and sends messages to nodes and clients.
 
 use bytes::Bytes;
-use quorate_node::{Input, Output};
+use quorate_node::{Event, Input, Output};
 use quorate_protocol::{Answer, Message, QuorumTimeout, Refusal, ReplicaReply, ReplicaRequest};
 use quorate_ring::NodeId;
 use quorate_transport::{Priority, SendError};
@@ -27,6 +27,9 @@ impl Driver {
                     Output::Send(node, message) => self.send(node, message),
                     Output::Answer(caller, answer) => self.answer(caller, answer),
                     Output::Event(event) => {
+                        if matches!(event, Event::Recovered) {
+                            self.health.recovery.count_partition();
+                        }
                         self.on_layout_event(event);
                         self.metrics.events.count(event);
                     }

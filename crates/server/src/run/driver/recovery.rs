@@ -1,0 +1,110 @@
+//! Logs the beginning, the progress and the end of a recovery after a loss of state.
+
+use std::time::Duration;
+
+use quorate_protocol::{MaintenanceStatus, Work};
+
+/// The time between two lines about the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The recovery in progress. Each replica set has its own partitions.
+#[derive(Default)]
+pub(super) struct RecoveryLog {
+    /// The partitions that have recovered. They are counted, because a small recovery can begin and
+    /// end between two checks.
+    recovered: u64,
+    /// The uptime at which the beginning was logged.
+    began: Option<Duration>,
+    /// The uptime at the latest line.
+    logged: Duration,
+}
+
+/// What to log.
+#[derive(PartialEq, Eq, Debug)]
+enum Line {
+    Started { partitions: u64 },
+    Progress { recovered: u64 },
+    Finished { recovered: u64, seconds: u64 },
+}
+
+impl RecoveryLog {
+    /// A partition has recovered.
+    pub(super) fn count_partition(&mut self) {
+        self.recovered += 1;
+    }
+
+    /// Logs what has changed. Call this once a second.
+    pub(super) fn log(&mut self, node: &str, uptime: Duration, status: &MaintenanceStatus) {
+        let remaining = status.recovering;
+        for line in self.advance(uptime, remaining) {
+            match line {
+                Line::Started { partitions } => tracing::warn!(
+                    node,
+                    partitions,
+                    "recovery started: this node may have lost data, and copies it from the other \
+                     replicas"
+                ),
+                Line::Progress { recovered } => {
+                    let copy = status.work.iter().find(|work| work.work == Work::Copy);
+                    let seconds_left = copy.and_then(|copy| copy.seconds_left);
+                    tracing::info!(
+                        node,
+                        recovered,
+                        remaining,
+                        seconds_left,
+                        "recovery in progress; if it stalls, run `quorate status`"
+                    );
+                }
+                Line::Finished { recovered, seconds } => {
+                    tracing::info!(node, recovered, seconds, "recovery finished");
+                }
+            }
+        }
+    }
+
+    fn advance(&mut self, uptime: Duration, remaining: u64) -> Vec<Line> {
+        let (mut lines, recovered) = (Vec::new(), self.recovered);
+        let partitions = recovered + remaining;
+        if self.began.is_none() && partitions > 0 {
+            (self.began, self.logged) = (Some(uptime), uptime);
+            lines.push(Line::Started { partitions });
+        }
+        let Some(began) = self.began else {
+            return lines;
+        };
+        if remaining == 0 {
+            let seconds = (uptime - began).as_secs();
+            lines.push(Line::Finished { recovered, seconds });
+            *self = RecoveryLog::default();
+        } else if uptime - self.logged >= PROGRESS_INTERVAL {
+            self.logged = uptime;
+            lines.push(Line::Progress { recovered });
+        }
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovery_logs_its_beginning_progress_and_end() {
+        let mut log = RecoveryLog::default();
+        let mut check = |seconds, recovered, remaining| {
+            (0..recovered).for_each(|_: u64| log.count_partition());
+            log.advance(Duration::from_secs(seconds), remaining)
+        };
+        let finished = |recovered, seconds| Line::Finished { recovered, seconds };
+        assert_eq!(check(1, 0, 0), []);
+        assert_eq!(check(2, 1, 7), [Line::Started { partitions: 8 }]);
+        assert_eq!(check(11, 2, 5), []);
+        assert_eq!(check(12, 0, 5), [Line::Progress { recovered: 3 }]);
+        assert_eq!(check(13, 0, 5), []);
+        assert_eq!(check(14, 5, 0), [finished(8, 12)]);
+        assert_eq!(check(15, 0, 0), []);
+        // This one begins and ends between two checks.
+        let both = [Line::Started { partitions: 8 }, finished(8, 0)];
+        assert_eq!(check(16, 8, 0), both);
+    }
+}
