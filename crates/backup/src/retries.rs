@@ -1,5 +1,8 @@
 //! Retries for the requests of long operations, such as backups and restores.
 
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
 use quorate_client::{Client, Error, Refusal};
 use quorate_protocol::{Backoff, BucketAction, BucketKind};
 
@@ -11,11 +14,18 @@ pub(crate) const ATTEMPTS_MAX: u32 = 20;
 const NOT_FOUND_RETRIES_MAX: u32 = 4;
 const BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 
+/// A request logs why it is retried once it has taken this long.
+const LOG_AFTER: Duration = Duration::from_secs(1);
+
+/// The process logs at most one reason in this time, because many requests run concurrently.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The retries of one request in a run that must not end because a node does.
 #[derive(Debug)]
 pub struct Retries {
     attempts_left: u32,
     retries: u32,
+    began: Instant,
 }
 
 impl Default for Retries {
@@ -30,6 +40,7 @@ impl Retries {
         Retries {
             attempts_left: attempts.max(1),
             retries: 0,
+            began: Instant::now(),
         }
     }
 
@@ -43,6 +54,9 @@ impl Retries {
         self.attempts_left -= 1;
         if self.attempts_left == 0 || !(is_outdated || error.is_retryable()) {
             return false;
+        }
+        if !is_outdated && self.began.elapsed() >= LOG_AFTER {
+            log_retry(error);
         }
         tokio::time::sleep(BACKOFF.next(&mut self.retries)).await;
         true
@@ -66,5 +80,14 @@ impl Retries {
             }
         }
         false
+    }
+}
+
+fn log_retry(error: &Error) {
+    static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut logged_at = LOGGED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        *logged_at = Some(Instant::now());
+        tracing::warn!("request failed, retrying: {error}");
     }
 }

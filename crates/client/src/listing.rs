@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::time::{Duration, Instant};
 
 use quorate_protocol::{
     Answer, Backoff, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Options, Request,
@@ -18,6 +19,10 @@ use crate::requests::{Draft, Pending, options, unexpected};
 /// cluster has noticed a lost node.
 const ATTEMPTS_MAX: u32 = 7;
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_600);
+
+/// A page logs why it is retried once it has taken this long. The pauses alone are shorter, so this
+/// concerns attempts that time out.
+const LOG_AFTER: Duration = Duration::from_secs(4);
 
 /// A range of keys, in the order of their bytes: call [`Range::next`] for one after the other, or
 /// await it for all of them.
@@ -238,12 +243,15 @@ impl<T> Range<T> {
         let mut draft = self.0.clone();
         let keys_left = u32::try_from(self.1.keys_left).unwrap_or(u32::MAX);
         draft.request.limit = draft.request.limit.min(keys_left);
-        let mut retries = 0;
+        let (began, mut retries) = (Instant::now(), 0);
         loop {
             match draft.clone().send(Request::List).await.result {
                 Ok(Answer::Listed(listing)) => return Ok(listing),
                 Ok(other) => return Err(unexpected(&other, false)),
                 Err(error) if retries + 1 < ATTEMPTS_MAX && error.is_retryable() => {
+                    if began.elapsed() >= LOG_AFTER {
+                        tracing::warn!("listing failed, retrying: {error}");
+                    }
                     tokio::time::sleep(BACKOFF.next(&mut retries)).await;
                 }
                 Err(error) => return Err(error),
