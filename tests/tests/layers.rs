@@ -112,7 +112,7 @@ fn protocol() {
         "backoff codec fair_queue flow node_set replica_sets",
         "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
          regions repair trace value",
-        "key_change",
+        "bucket_group key_change",
         "consensus",
         "coverage explanation maintenance openapi options quorum_timeout",
         "bucket write",
@@ -129,7 +129,7 @@ fn protocol() {
 fn report() {
     let layers = &[
         "alteration fixtures machines moves nodes",
-        "erasure regions staged stalls",
+        "availability erasure regions staged stalls",
         "concerns progress",
         "overview",
     ];

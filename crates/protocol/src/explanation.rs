@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
+use crate::bucket_group::BucketGroup;
 use crate::certificate_times::CertificateTimes;
 use crate::overload::Overload;
 use crate::redis_traffic::RedisTraffic;
@@ -202,6 +203,8 @@ pub struct NodeStatus {
     /// What it stores of each replica set.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub sets: Vec<SetStatus>,
+    /// Whether its disk has failed. It then accepts no writes and does not vote.
+    pub has_failed_disk: bool,
 }
 
 /// How fast a node copies the data that a layout change gives it, in bytes per second.
@@ -368,6 +371,9 @@ pub struct ClusterStatus {
     /// Running nodes that are in no live layout.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub non_members: Vec<NonMember>,
+    /// The buckets that the answering node knows, grouped by replica set and default quorums.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub bucket_groups: Vec<BucketGroup>,
 }
 
 /// A running node that belongs to the cluster but is in no live layout. It may be about to join, or

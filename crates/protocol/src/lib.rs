@@ -11,6 +11,7 @@ mod arbitrary;
 mod backoff;
 mod bounded;
 mod bucket;
+mod bucket_group;
 mod certificate_times;
 mod certificates;
 mod codec;
@@ -54,6 +55,7 @@ pub use bucket::{
     PROPERTIES, Properties, PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX,
     Superseded, is_redis_database, matches_bucket_pattern,
 };
+pub use bucket_group::{BucketGroup, BucketQuorums};
 pub use certificate_times::CertificateTimes;
 pub use certificates::{
     CERTIFICATE_BYTES_MAX, CertificateAnswer, CertificateMessage, CertificateRequest,

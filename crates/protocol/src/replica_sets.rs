@@ -24,7 +24,7 @@ pub struct NamedSet {
 }
 
 /// What one node stores of a replica set.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct SetStatus {
     /// The set.
@@ -34,6 +34,13 @@ pub struct SetStatus {
     pub bytes: u64,
     /// What is left of the set on this node, if the node's region has left the set.
     pub erasure: Option<ErasureStage>,
+    /// The partitions that serve no reads on this node, because they recover lost data. Ascending.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub recovering: Vec<u16>,
+    /// The partitions of a linearizable set in which this node does not vote, because it may have
+    /// forgotten earlier votes. Ascending.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub non_voting: Vec<u16>,
 }
 
 /// How far a node has erased a replica set that its region has left. The stages are in their order.

@@ -190,6 +190,8 @@ mod tests {
             set: default_set().id(),
             bytes: 0,
             erasure: Some(ErasureStage::Compaction),
+            recovering: Vec::new(),
+            non_voting: Vec::new(),
         }];
         told.nodes[2].layout_version = 1;
         told.nodes.truncate(3);

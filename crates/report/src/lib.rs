@@ -3,12 +3,14 @@
 //!
 //! Each report is a function of what the nodes send: their status and their layouts.
 //!
-//! - [`Overview`] has the state of all nodes and regions, with health warnings.
+//! - [`Overview`] has the state of all nodes and regions, with health warnings. Its
+//!   [`Availability`] says which requests fail now.
 //! - [`LayoutPlan`] says how much data the [staged changes](StagedChange) would move.
 //! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it. It also has
 //!   the [`Erasure`] of replica sets in the regions that have left them.
 
 mod alteration;
+mod availability;
 mod concerns;
 mod erasure;
 #[cfg(test)]
@@ -23,6 +25,8 @@ mod staged;
 mod stalls;
 
 pub use alteration::{STAGED_SET_PREFIX, StagedAlteration};
+pub use availability::{Availability, Outage};
+pub use concerns::availability::down_nodes_hint;
 pub use erasure::{Erasure, ErasureState};
 pub use machines::{Machines, group_in_order};
 pub use moves::SetMoves;

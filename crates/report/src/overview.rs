@@ -7,6 +7,7 @@ use quorate_protocol::{ClusterStatus, KnownLayouts, NodeStatus, NonMember, Regio
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
+use crate::availability::Availability;
 use crate::machines::Machines;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview};
@@ -32,6 +33,8 @@ pub struct Overview {
     pub links: Vec<RegionLink>,
     /// Running nodes that are in no layout.
     pub non_members: Vec<NonMember>,
+    /// Which requests fail now. Null if the node has not returned its layouts.
+    pub availability: Option<Availability>,
     /// Notes that are not problems, one or more sentences each.
     pub notes: Vec<String>,
     /// The problems, each with what to do about it. Empty if there are none.
@@ -41,6 +44,9 @@ pub struct Overview {
 impl Overview {
     /// Combines the status of the nodes with the layout. `now_s` is the caller's own clock, in
     /// seconds since the Unix epoch. Pass 0 if the caller has no clock or is one of the nodes.
+    ///
+    /// The availability is known at once only in a healthy cluster. Otherwise, it takes the live
+    /// layouts, which are large: see [`Overview::check_availability`].
     #[must_use]
     pub fn new(status: &ClusterStatus, layout: &Layout, now_s: u64) -> Overview {
         let load = replicas_by_node(layout);
@@ -101,6 +107,7 @@ impl Overview {
             layout_version: layout.version(),
             level: layout.level(),
             answered_by: status.node.clone(),
+            availability: Availability::if_unrestricted(status, layout),
             concerns,
             nodes,
             regions,
@@ -120,18 +127,15 @@ impl Overview {
         }
     }
 
-    /// Whether a node is down. Only then can [`Overview::check_majorities`] find a problem.
-    #[must_use]
-    pub fn has_node_down(&self) -> bool {
-        self.nodes.iter().any(|node| node.state == NodeState::Down)
-    }
-
-    /// Adds a concern for each linearizable replica set with partitions that lack a majority.
-    pub fn check_majorities(&mut self, known: &KnownLayouts) {
-        let down = self.nodes.iter().filter(|n| n.state == NodeState::Down);
-        let down: BTreeSet<NodeId> = down.map(|node| node.id).collect();
-        let concerns = concerns::buckets::without_majority(known, &down, &self.answered_by);
-        self.concerns.extend(concerns);
+    /// Computes the availability, and puts a concern for each outage before all others. Call this
+    /// if [`Overview::availability`] is `None`. `status` is the one that the overview was made of.
+    pub fn check_availability(&mut self, status: &ClusterStatus, known: &KnownLayouts) {
+        let cut_off = self.nodes.iter().filter(|n| n.state == NodeState::CutOff);
+        let cut_off: BTreeSet<NodeId> = cut_off.map(|node| node.id).collect();
+        let availability = Availability::new(status, known, &cut_off);
+        let concerns = concerns::availability::concerns(&availability, status, &known.live);
+        self.concerns.splice(0..0, concerns);
+        self.availability = Some(availability);
     }
 }
 

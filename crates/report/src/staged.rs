@@ -333,6 +333,8 @@ mod tests {
                 set: default_set().id(),
                 bytes: 600 << 20,
                 erasure: None,
+                recovering: Vec::new(),
+                non_voting: Vec::new(),
             }];
             told.bootstrap_rates = Some(BootstrapRates {
                 within_region: 300 << 20,

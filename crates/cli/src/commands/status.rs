@@ -21,6 +21,9 @@ use crate::runtime;
 /// described below the table. The exit code is 0 if a node has answered, even if there are
 /// problems. With --check it is 1 if there are any.
 ///
+/// The first problems say which reads and writes fail now with the default quorums of their
+/// buckets, and whether layout changes fail. Only replicas that may serve or vote count.
+///
 /// KEYS is the number of keys that have a value on the node. Each replica of a key counts on its
 /// node. A key that has expired, or was deleted from a bucket that is not of kind `register`,
 /// counts until the node removes its record. A ~ marks an estimate, which a node shows until it has
@@ -56,10 +59,13 @@ impl Status {
             let now = SystemTime::now().duration_since(UNIX_EPOCH);
             let now_s = now.map_or(0, |since| since.as_secs());
             let mut overview = Overview::new(&status, &client.layout(), now_s);
-            if overview.has_node_down()
-                && let Ok(known) = client.layouts().await
-            {
-                overview.check_majorities(&known);
+            if overview.availability.is_none() {
+                match client.layouts().await {
+                    Ok(known) => overview.check_availability(&status, &known),
+                    Err(error) => overview.concerns.push(format!(
+                        "Availability is unknown, because the layouts could not be read: {error}."
+                    )),
+                }
             }
             Ok(overview)
         })?;

@@ -180,7 +180,7 @@ async fn the_progress_of_a_layout_change_is_returned() {
             node: "node-1".into(),
             nodes: vec![told(1, 256), told(4, 56)],
             silent: vec!["node-2".into()],
-            non_members: Vec::new(),
+            ..ClusterStatus::default()
         });
         http.store.script_after(asked + 1, status);
     };

@@ -146,6 +146,7 @@ impl Node {
             leaving_buckets: self.cx.buckets.names_with(Coverage::LastRegionRetiring),
             uncovered_buckets: self.cx.buckets.names_with(Coverage::NoReplicas),
             sets,
+            has_failed_disk: self.cx.replica.disk_failure().is_some(),
         }
     }
 

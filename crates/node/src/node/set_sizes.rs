@@ -173,11 +173,37 @@ impl Node {
         let sizes = self.set_sizes.estimate(&self.cx);
         let stages = self.membership.erasure_stages(&self.cx);
         let sets = BTreeSet::from_iter(sizes.keys().chain(stages.keys()));
+        let cx = &self.cx;
         let statuses = sets.into_iter().map(|set| SetStatus {
             set: *set,
             bytes: sizes.get(set).copied().unwrap_or(0),
             erasure: stages.get(set).copied(),
+            recovering: own_partitions(cx, *set, |vnode| is_recovering(cx, vnode)),
+            non_voting: own_partitions(cx, *set, |vnode| is_non_voting(cx, vnode)),
         });
         statuses.collect()
     }
+}
+
+/// This node's partitions of a replica set whose vnodes match, ascending.
+fn own_partitions(
+    cx: &NodeContext,
+    set: ReplicaSetId,
+    matches: impl Fn(VnodeId) -> bool,
+) -> Vec<u16> {
+    let placement = cx.buckets.placement(set).into_iter();
+    let own = placement.flat_map(|placement| placement.own_vnodes());
+    let matching = own.filter(|vnode| matches(*vnode));
+    matching.map(|vnode| vnode.partition.0).collect()
+}
+
+fn is_recovering(cx: &NodeContext, vnode: VnodeId) -> bool {
+    !cx.replica.is_complete(vnode) && !cx.is_bootstrapping(vnode)
+}
+
+/// Whether a linearizable vnode may have forgotten votes (rule L12).
+fn is_non_voting(cx: &NodeContext, vnode: VnodeId) -> bool {
+    cx.is_linearizable(vnode)
+        && !cx.replica.is_complete(vnode)
+        && (cx.replica.losses() > 0 || !cx.is_new_on(vnode, cx.config.me))
 }

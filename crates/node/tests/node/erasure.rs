@@ -56,7 +56,8 @@ fn status_of(c: &mut Cluster, at: usize, set: ReplicaSetId) -> SetStatus {
     let status = c.call_and_wait(at, Request::Status).status();
     let own = status.nodes.iter().find(|node| node.id == at as u64);
     let mut sets = own.expect("it has answered").sets.iter();
-    *sets.find(|one| one.set == set).expect("the set is in use")
+    let found = sets.find(|one| one.set == set);
+    found.expect("the set is in use").clone()
 }
 
 fn stage(c: &mut Cluster, at: usize) -> Option<ErasureStage> {

@@ -7,6 +7,7 @@
 
 mod admission;
 mod answers;
+mod availability;
 mod bad_items;
 mod bucket_names;
 mod buckets;

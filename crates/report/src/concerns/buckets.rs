@@ -1,9 +1,8 @@
-//! Health checks of buckets: missing regions, missing majorities, and superseded generations.
+//! Health checks of buckets: missing regions and superseded generations.
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{ClusterStatus, KnownLayouts, Superseded, last_region_text};
-use quorate_ring::{NodeId, Partition};
+use quorate_protocol::{ClusterStatus, Superseded, last_region_text};
 
 /// The warnings of `quorate status` about the buckets that are not covered.
 pub(super) fn uncovered(status: &ClusterStatus) -> Vec<String> {
@@ -27,37 +26,6 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<String> {
     concerns
 }
 
-/// The warnings about linearizable replica sets that lack a majority for some partitions. A write
-/// needs one in each live layout.
-pub(crate) fn without_majority(
-    known: &KnownLayouts,
-    down: &BTreeSet<NodeId>,
-    asked: &str,
-) -> Vec<String> {
-    let (partitions, mut concerns) = (known.live.current.partitions(), Vec::new());
-    for named in known.sets.iter().filter(|named| named.set.is_linearizable) {
-        let lacks_majority = |partition: &Partition| {
-            known.live.all().any(|layout| {
-                let primaries = layout.primaries(*partition, &named.set);
-                let lost = primaries.iter().filter(|id| down.contains(*id)).count();
-                lost > 0 && 2 * lost >= primaries.len()
-            })
-        };
-        let count = (0..partitions)
-            .map(Partition)
-            .filter(lacks_majority)
-            .count();
-        if count > 0 {
-            concerns.push(format!(
-                "The linearizable buckets of replica set {} are unavailable for {count} of \
-                 {partitions} partitions, because no majority of their primaries answers {asked}.",
-                named.name
-            ));
-        }
-    }
-    concerns
-}
-
 /// A note for `quorate status` about each superseded generation that a node reports.
 pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = String> {
     let nodes = status.nodes.iter();
@@ -70,21 +38,4 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = String>
             Superseded::bucket_of(name)
         )
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::fixtures::{first, known};
-
-    #[test]
-    fn only_linearizable_sets_need_a_majority() {
-        let mut known = known(&[&first(&["eu"; 3])]);
-        let (one, two) = ([NodeId(2)].into(), [NodeId(2), NodeId(3)].into());
-        assert!(without_majority(&known, &two, "node-1").is_empty());
-        known.sets[0].set.is_linearizable = true;
-        assert!(without_majority(&known, &one, "node-1").is_empty());
-        let concerns = without_majority(&known, &two, "node-1");
-        assert!(concerns[0].contains("for 256 of 256 partitions"));
-    }
 }

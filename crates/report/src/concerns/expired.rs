@@ -52,8 +52,7 @@ mod tests {
             notes(&ClusterStatus {
                 node: "node-1".to_owned(),
                 nodes,
-                silent: Vec::new(),
-                non_members: Vec::new(),
+                ..ClusterStatus::default()
             })
         };
         assert_eq!(notes_of(vec![node("node-1", 900, 900)]), [""; 0]);

@@ -1,5 +1,6 @@
 //! Health checks: derives warnings for operators from the status of the nodes.
 
+pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod buckets;
 pub(crate) mod expired;

@@ -74,7 +74,14 @@ fn every_node_reports_the_status_of_all_nodes() {
     let overview = json(&cluster.page(0, "/v1/cluster"));
     assert_eq!(overview["nodes"][0]["state"], "not_ready");
     let concerns = overview["concerns"].as_array().unwrap();
-    assert_eq!(concerns.len(), 3, "{concerns:?}");
+    // Requests and layout changes fail, and each node has a problem.
+    assert_eq!(concerns.len(), 5, "{concerns:?}");
+    let availability = &overview["availability"];
+    assert_eq!(
+        availability["outages"][0]["failing_writes"],
+        availability["partitions"]
+    );
+    assert_eq!(availability["can_change_layout"], false);
     let status = run(async { cluster.client().await.status().await.unwrap() });
     assert_eq!((status.node.as_str(), status.silent.len()), ("node-1", 2));
 }

@@ -355,6 +355,8 @@ pub(super) mod tests {
                 set: set.id(),
                 bytes: 1 << 20,
                 erasure: None,
+                recovering: Vec::new(),
+                non_voting: Vec::new(),
             }],
             ..NodeStatus::default()
         };

@@ -49,10 +49,10 @@ pub(crate) async fn overview(
     let json = layout(backend, parts).await?;
     let status = status(backend, parts).await?;
     let mut overview = Overview::new(&status, &parse(&json)?, 0);
-    if overview.has_node_down()
+    if overview.availability.is_none()
         && let Ok(known) = known_layouts(backend, parts).await
     {
-        overview.check_majorities(&known);
+        overview.check_availability(&status, &known);
     }
     Ok(ok_json(&overview))
 }

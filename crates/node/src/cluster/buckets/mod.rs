@@ -31,6 +31,7 @@
 //! *Invariant:* automatic creation does not override an explicit bucket, or undo its drop. The
 //! generation numbers in [`superseded`] and [`BucketEntry::is_explicit`] ensure this in any merge.
 
+mod groups;
 mod proposals;
 mod replica_sets;
 mod superseded;

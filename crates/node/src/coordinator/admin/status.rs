@@ -133,6 +133,7 @@ impl Coordinator {
             silent,
             // Only the driver knows the nodes that are in no layout.
             non_members: Vec::new(),
+            bucket_groups: cx.buckets.groups(),
         };
         cx.answer(state.accepted.reply_to, Answer::Status(told));
     }

@@ -105,7 +105,10 @@ fn node_status() -> NodeStatus {
             set: quorate_ring::ReplicaSetId(0x0123_4567_89ab_cdef),
             bytes: 1 << 20,
             erasure: Some(ErasureStage::Compaction),
+            recovering: vec![3, 200],
+            non_voting: vec![3],
         }],
+        has_failed_disk: false,
         superseded: Vec::new(),
         traffic: Traffic {
             seconds: 10,

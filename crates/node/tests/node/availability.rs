@@ -1,0 +1,94 @@
+//! The availability that the status reports is the one that requests meet.
+
+use quorate_protocol::{Answer, BucketKind, Request};
+use quorate_report::{Availability, Overview};
+
+use crate::harness::*;
+
+const PARTITIONS: usize = 8;
+
+fn availability(c: &mut Cluster) -> Availability {
+    let status = c.call_and_wait(0, Request::Status).status();
+    let mut overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
+    if overview.availability.is_none() {
+        let Answer::Layouts(known) = c.call_and_wait(0, Request::Layouts) else {
+            panic!("no layouts");
+        };
+        overview.check_availability(&status, &known);
+    }
+    overview.availability.expect("it was computed")
+}
+
+/// A get and a put for each partition. Their keys differ, because a hint could answer the get.
+fn requests(c: &Cluster) -> Vec<Request> {
+    let of_partition = |at| {
+        let keys = keys_where(2, |key| usize::from(c.vnode(key).partition.0) == at);
+        [get(&keys[0]), put(&keys[1], "v")]
+    };
+    (0..PARTITIONS).flat_map(of_partition).collect()
+}
+
+/// Asserts that the status at node 0 predicts in how many partitions gets and puts fail there.
+/// Returns these numbers.
+#[track_caller]
+fn failing(c: &mut Cluster) -> [u16; 2] {
+    let mut outages = availability(c).outages.into_iter();
+    let outage = outages.find(|outage| outage.buckets == [BUCKET]);
+    let predicted = outage.map_or([0; 2], |o| [o.failing_reads, o.failing_writes]);
+    let mut failed = [0; 2];
+    let mut callers = Vec::new();
+    for request in requests(c) {
+        callers.push((request.is_write(), c.ask_within(0, 500, request)));
+    }
+    for (is_write, caller) in callers {
+        let answer = c.wait_for(caller);
+        let has_failed = matches!(answer, Answer::Refused(_) | Answer::QuorumTimeout(_));
+        failed[usize::from(is_write)] += u16::from(has_failed);
+    }
+    assert_eq!(predicted, failed);
+    failed
+}
+
+/// A cluster whose bucket has these properties, and has been written.
+fn filled(nodes: usize, is_linearizable: bool, sloppy: bool) -> Cluster {
+    let properties = if is_linearizable {
+        linearizable(BucketKind::Register)
+    } else {
+        properties(|p| p.sloppy = Some(sloppy))
+    };
+    let mut c = Cluster::with_room(nodes, 0, calm()).with_bucket(properties);
+    assert_eq!(failing(&mut c), [0; 2]);
+    c
+}
+
+#[test]
+fn the_status_predicts_the_failures_while_nodes_are_down() {
+    for (is_linearizable, sloppy) in [(false, true), (false, false), (true, false)] {
+        let mut c = filled(5, is_linearizable, sloppy);
+        for down in (1..5).rev() {
+            c.disconnect(down);
+            c.quietly(|c| c.run_for(2 * SECOND));
+            let failed = failing(&mut c);
+            assert!(down > 1 || failed == [8; 2], "{failed:?}");
+            assert_eq!(availability(&mut c).can_change_layout, down >= 3);
+        }
+    }
+}
+
+/// The recovery cannot end while the third node is down.
+#[test]
+fn the_status_predicts_the_failures_while_a_node_recovers() {
+    for (is_linearizable, expected) in [(false, [8, 0]), (true, [8, 8])] {
+        let mut c = filled(3, is_linearizable, true);
+        c.disconnect(2);
+        c.disconnect(1);
+        c.restart_unclean(1);
+        c.reconnect(1);
+        c.set_clock_to(1, c.now_ms());
+        c.quietly(|c| c.run_for(3 * SECOND));
+        assert_eq!(failing(&mut c), expected);
+        c.reconnect(2);
+        c.quietly(|c| c.run_for(10 * SECOND));
+        assert_eq!(failing(&mut c), [0; 2]);
+    }
+}

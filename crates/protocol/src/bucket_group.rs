@@ -1,0 +1,42 @@
+//! The default quorums of buckets, from which the status derives their availability.
+
+use quorate_ring::ReplicaSetId;
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::quorum::Quorum;
+
+/// The buckets of a replica set that have the same default quorums.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct BucketGroup {
+    /// The replica set.
+    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
+    pub set: ReplicaSetId,
+    /// The default quorums.
+    pub quorums: BucketQuorums,
+    /// The names of the first few buckets.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub names: Vec<String>,
+    /// The number of buckets. It can be 0 for the group that a first write would add its bucket to.
+    pub count: u64,
+}
+
+/// The quorums of requests that specify none.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct BucketQuorums {
+    /// The replicas that must respond to a read.
+    pub r: Quorum,
+    /// The primaries that must respond to a read.
+    pub pr: Quorum,
+    /// The replicas that must accept a write.
+    pub w: Quorum,
+    /// The primaries that must accept a write.
+    pub pw: Quorum,
+    /// The replicas that must sync a write.
+    pub dw: Quorum,
+    /// Whether fallbacks may replace primaries.
+    pub sloppy: bool,
+}

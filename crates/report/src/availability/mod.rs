@@ -1,0 +1,167 @@
+//! Availability: which reads and writes fail now, and whether the next layout can be chosen.
+//!
+//! A replica counts only if it may serve or vote (`permissions`). The result is about plain gets
+//! and puts with the default quorums of their buckets, as the answering node sees the cluster.
+
+mod partition;
+mod permissions;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{
+    BucketGroup, BucketQuorums, ClusterStatus, Coverage, KnownLayouts, LiveLayouts, NamedSet,
+    Quorum,
+};
+use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
+use serde::{Deserialize, Serialize};
+
+use partition::PartitionReplicas;
+use permissions::Permissions;
+
+/// Which requests fail now.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Availability {
+    /// The number of partitions.
+    pub partitions: u16,
+    /// The buckets whose reads or writes fail. Empty if all have their quorums.
+    pub outages: Vec<Outage>,
+    /// Whether a majority of the nodes may vote on a layout change.
+    pub can_change_layout: bool,
+}
+
+/// Buckets of one replica set whose gets or puts fail with their default quorums.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Outage {
+    /// The name of the replica set.
+    pub replica_set: String,
+    /// Whether the buckets are linearizable.
+    pub linearizable: bool,
+    /// The names of the first few buckets.
+    pub buckets: Vec<String>,
+    /// The number of buckets. 0 if only buckets that do not exist yet are affected.
+    pub bucket_count: u64,
+    /// The regions whose clients are affected. Regions without a running node are left out.
+    pub regions: Vec<String>,
+    /// The number of partitions in which gets fail.
+    pub failing_reads: u16,
+    /// The number of partitions in which gets fail even with `r=1`.
+    pub failing_r1_reads: u16,
+    /// The number of partitions in which puts fail.
+    pub failing_writes: u16,
+}
+
+impl Availability {
+    /// Full availability, if all nodes have responded and may do everything. In any other case, it
+    /// takes [`Availability::new`] to find out.
+    pub(crate) fn if_unrestricted(status: &ClusterStatus, layout: &Layout) -> Option<Self> {
+        let is_unrestricted =
+            status.silent.is_empty() && status.nodes.iter().all(permissions::is_unrestricted);
+        is_unrestricted.then(|| Availability {
+            partitions: layout.partitions(),
+            outages: Vec::new(),
+            can_change_layout: true,
+        })
+    }
+
+    /// `cut_off` are the nodes without a status that other nodes still reach.
+    pub(crate) fn new(
+        status: &ClusterStatus,
+        known: &KnownLayouts,
+        cut_off: &BTreeSet<NodeId>,
+    ) -> Self {
+        let (live, permissions) = (&known.live, Permissions::new(status, cut_off));
+        let mut outages = Vec::new();
+        // A set without replicas has a concern of its own.
+        let sets = known.sets.iter();
+        for named in sets.filter(|named| live.coverage(&named.set) != Coverage::NoReplicas) {
+            outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));
+        }
+        let members = live.newest().nodes();
+        let voters = members.iter();
+        let voters = voters.filter(|node| permissions.may_vote_on_layouts(node.id));
+        Availability {
+            partitions: live.current.partitions(),
+            outages,
+            can_change_layout: voters.count() > members.len() / 2,
+        }
+    }
+}
+
+/// The outages of one replica set. Regions with the same failures share one.
+fn outages_of(
+    named: &NamedSet,
+    groups: &[BucketGroup],
+    live: &LiveLayouts,
+    permissions: &Permissions<'_>,
+) -> Vec<Outage> {
+    let (set, id) = (&named.set, named.set.id());
+    let (mut regions, mut fallbacks) = (BTreeSet::new(), BTreeMap::new());
+    for layout in live.all() {
+        let replication = layout.replication(set);
+        for node in layout.nodes() {
+            if permissions.is_running(node.id) {
+                regions.insert(node.region.as_str());
+            }
+            if replication.covers(&node.region) {
+                fallbacks.insert(node.id, node);
+            }
+        }
+    }
+    let fallbacks: Vec<&NodeSpec> = fallbacks.into_values().collect();
+    let replicas = |at| PartitionReplicas::new(live, permissions, &fallbacks, set, Partition(at));
+    let partitions = Vec::from_iter((0..live.current.partitions()).map(replicas));
+
+    let mut outages = Vec::new();
+    for group in groups.iter().filter(|group| group.set == id) {
+        let mut by_failures: BTreeMap<Failures, Vec<String>> = BTreeMap::new();
+        for region in &regions {
+            let failures = Failures::count(&partitions, group.quorums, region);
+            if failures != Failures::default() {
+                let alike = by_failures.entry(failures).or_default();
+                alike.push((*region).to_owned());
+            }
+        }
+        outages.extend(by_failures.into_iter().map(|(failures, regions)| Outage {
+            replica_set: named.name.clone(),
+            linearizable: set.is_linearizable,
+            buckets: group.names.clone(),
+            bucket_count: group.count,
+            regions,
+            failing_reads: failures.reads,
+            failing_r1_reads: failures.r1_reads,
+            failing_writes: failures.writes,
+        }));
+    }
+    outages
+}
+
+/// The numbers of partitions in which the requests of one region fail.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Failures {
+    reads: u16,
+    r1_reads: u16,
+    writes: u16,
+}
+
+impl Failures {
+    fn count(partitions: &[PartitionReplicas<'_>], quorums: BucketQuorums, region: &str) -> Self {
+        let weakest = BucketQuorums {
+            r: Quorum::Count(1),
+            ..quorums
+        };
+        let mut failures = Failures::default();
+        for partition in partitions {
+            if !partition.can_read(quorums, region) {
+                failures.reads += 1;
+                failures.r1_reads += u16::from(!partition.can_read(weakest, region));
+            }
+            failures.writes += u16::from(!partition.can_write(quorums, region));
+        }
+        failures
+    }
+}
+
+#[cfg(test)]
+mod tests;

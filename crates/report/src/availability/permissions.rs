@@ -1,0 +1,110 @@
+//! What each node and vnode may do now, according to the status that the node reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{ClusterStatus, NodeStatus, SetStatus, VnodeId};
+use quorate_ring::NodeId;
+
+// ---- Nodes ----
+
+/// A read with `r=1` may miss writes anyway, so an unverified node serves it too.
+fn may_serve_weak_reads(_node: &NodeStatus) -> bool {
+    true
+}
+
+fn may_serve_quorum_reads(node: &NodeStatus) -> bool {
+    !node.maintenance.unverified
+}
+
+fn may_accept_writes(node: &NodeStatus) -> bool {
+    !node.has_failed_disk && node.disk_free_bytes >= node.disk_reserve_bytes
+}
+
+fn may_vote(node: &NodeStatus) -> bool {
+    !node.maintenance.unverified && !node.has_failed_disk
+}
+
+fn may_vote_on_layouts(node: &NodeStatus) -> bool {
+    !node.maintenance.unverified && !node.has_failed_disk
+}
+
+fn may_propose(node: &NodeStatus) -> bool {
+    may_vote(node) && node.clock_fault.is_none()
+}
+
+/// Whether a node and all its vnodes have every permission.
+pub(super) fn is_unrestricted(node: &NodeStatus) -> bool {
+    let is_intact = |set: &SetStatus| set.recovering.is_empty() && set.non_voting.is_empty();
+    may_serve_weak_reads(node)
+        && may_serve_quorum_reads(node)
+        && may_accept_writes(node)
+        && may_propose(node)
+        && may_vote_on_layouts(node)
+        && node.sets.iter().all(is_intact)
+}
+
+// ---- Vnodes ----
+
+/// What a request needs of a replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Permission {
+    /// To serve a read with `r=1`.
+    WeakRead,
+    QuorumRead,
+    Write,
+    /// To vote in a round of Paxos that stores no values.
+    Vote,
+    /// To vote in a round of Paxos that stores values.
+    VoteOnWrite,
+    Propose,
+}
+
+/// The permissions of all nodes.
+pub(super) struct Permissions<'a> {
+    statuses: BTreeMap<NodeId, &'a NodeStatus>,
+    /// Nodes without a status that other nodes still reach. They count as healthy.
+    cut_off: &'a BTreeSet<NodeId>,
+}
+
+impl<'a> Permissions<'a> {
+    pub(super) fn new(status: &'a ClusterStatus, cut_off: &'a BTreeSet<NodeId>) -> Self {
+        let statuses = status.nodes.iter().map(|node| (NodeId(node.id), node));
+        Permissions {
+            statuses: statuses.collect(),
+            cut_off,
+        }
+    }
+
+    fn check(&self, node: NodeId, rule: impl Fn(&NodeStatus) -> bool) -> bool {
+        match self.statuses.get(&node) {
+            Some(status) => rule(status),
+            None => self.cut_off.contains(&node),
+        }
+    }
+
+    pub(super) fn is_running(&self, node: NodeId) -> bool {
+        self.check(node, |_| true)
+    }
+
+    pub(super) fn may_vote_on_layouts(&self, node: NodeId) -> bool {
+        self.check(node, may_vote_on_layouts)
+    }
+
+    /// Whether a node has a permission for a vnode, as a primary or as a fallback.
+    pub(super) fn allows(&self, node: NodeId, vnode: VnodeId, permission: Permission) -> bool {
+        self.check(node, |node| {
+            let set = node.sets.iter().find(|set| set.set == vnode.set);
+            let lists = |partitions: &[u16]| partitions.binary_search(&vnode.partition.0).is_ok();
+            let is_complete = !set.is_some_and(|set| lists(&set.recovering));
+            let is_voter = may_vote(node) && !set.is_some_and(|set| lists(&set.non_voting));
+            match permission {
+                Permission::WeakRead => may_serve_weak_reads(node) && is_complete,
+                Permission::QuorumRead => may_serve_quorum_reads(node) && is_complete,
+                Permission::Write => may_accept_writes(node),
+                Permission::Vote => is_voter,
+                Permission::VoteOnWrite => is_voter && may_accept_writes(node),
+                Permission::Propose => may_propose(node) && is_complete,
+            }
+        })
+    }
+}

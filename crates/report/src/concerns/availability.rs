@@ -1,0 +1,136 @@
+//! The warnings about requests that fail now.
+
+use quorate_protocol::{ClusterStatus, LiveLayouts};
+
+use crate::availability::{Availability, Outage};
+
+/// The maximum number of buckets or nodes that one sentence names.
+const NAMED_MAX: usize = 4;
+
+/// One warning per outage, and one if the layout cannot change.
+pub(crate) fn concerns(
+    availability: &Availability,
+    status: &ClusterStatus,
+    live: &LiveLayouts,
+) -> Vec<String> {
+    let has_regions = live.all().any(|layout| layout.regions().count() > 1);
+    let describe = |outage| describe(outage, availability.partitions, has_regions);
+    let mut concerns = Vec::from_iter(availability.outages.iter().map(describe));
+    if !availability.can_change_layout {
+        let hint = down_nodes_hint(status, live);
+        concerns.push(format!(
+            "Layout changes fail, because no majority of the nodes may vote. {}",
+            hint.as_deref().unwrap_or("Fix the problems below first.")
+        ));
+    }
+    concerns
+}
+
+/// Says how to continue without the members that do not respond. `None` if all respond.
+#[must_use]
+pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<String> {
+    let members = live.newest().nodes().iter().map(|node| &node.name);
+    let down = Vec::from_iter(members.filter(|name| status.silent.contains(name)));
+    if down.len() > NAMED_MAX {
+        return Some(format!(
+            "Start the {} nodes that are down. If they are permanently lost, run `quorate cluster \
+             plan` with `--dead NAME` for each node or machine.",
+            down.len()
+        ));
+    }
+    let names = Vec::from_iter(down.iter().map(|name| name.as_str()));
+    let subject = match names.len() {
+        0 => return None,
+        1 => "it is",
+        _ => "they are",
+    };
+    Some(format!(
+        "Start {}. If {subject} permanently lost, run `quorate cluster plan --dead {}`.",
+        names.join(", "),
+        names.join(" --dead ")
+    ))
+}
+
+fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> String {
+    let what = match (outage.failing_reads, outage.failing_writes) {
+        (reads, 0) => format!("Reads fail in {reads}"),
+        (0, writes) => format!("Writes fail in {writes}"),
+        (reads, writes) if reads == writes => format!("Reads and writes fail in {reads}"),
+        (reads, writes) => format!("Reads fail in {reads} and writes in {writes}"),
+    };
+    let clients = if has_regions {
+        format!(", for clients in {}", outage.regions.join(", "))
+    } else {
+        String::new()
+    };
+    let weaker = if outage.failing_reads > 0 && outage.failing_r1_reads == 0 {
+        " Reads with r=1 still work."
+    } else {
+        ""
+    };
+    format!(
+        "{what} of {partitions} partitions of {} (replica set {}){clients}.{weaker}",
+        describe_buckets(outage),
+        outage.replica_set
+    )
+}
+
+fn describe_buckets(outage: &Outage) -> String {
+    let consistency = if outage.linearizable {
+        "linearizable"
+    } else {
+        "eventual"
+    };
+    let named = outage.buckets.iter().take(NAMED_MAX);
+    let named = Vec::from_iter(named.map(|name| format!("'{name}'")));
+    let others = outage.bucket_count.saturating_sub(named.len() as u64);
+    let names = named.join(", ");
+    match (outage.bucket_count, others) {
+        (0, _) => "new buckets".to_owned(),
+        (1, _) => format!("{consistency} bucket {names}"),
+        (_, 0) => format!("{consistency} buckets {names}"),
+        _ => format!("{consistency} buckets {names} and {others} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{first, known, status};
+
+    #[test]
+    fn an_outage_names_its_requests_buckets_and_regions() {
+        let outage = Outage {
+            replica_set: "shop".to_owned(),
+            linearizable: false,
+            buckets: ["a", "b", "c", "d", "e"].map(str::to_owned).to_vec(),
+            bucket_count: 20,
+            regions: vec!["eu".to_owned()],
+            failing_reads: 7,
+            failing_r1_reads: 0,
+            failing_writes: 9,
+        };
+        assert_eq!(
+            describe(&outage, 256, true),
+            "Reads fail in 7 and writes in 9 of 256 partitions of eventual buckets 'a', 'b', 'c', \
+             'd' and 16 more (replica set shop), for clients in eu. Reads with r=1 still work."
+        );
+    }
+
+    #[test]
+    fn the_hint_names_only_a_few_nodes() {
+        let layout = first(&["eu"; 7]);
+        let hint = |down: std::ops::Range<u8>| {
+            let mut status = status(&layout);
+            status.silent = down.map(|id| format!("node-{id}")).collect();
+            down_nodes_hint(&status, &known(&[&layout]).live)
+        };
+        assert_eq!(hint(0..0), None);
+        assert!(
+            hint(2..4)
+                .unwrap()
+                .contains("plan --dead node-2 --dead node-3`")
+        );
+        assert!(hint(2..7).unwrap().starts_with("Start the 5 nodes"));
+    }
+}
