@@ -15,6 +15,7 @@ use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
 use super::machines::named_now;
+use super::outage::staging_failure;
 use super::plan::next_layout;
 use super::set_plan::impossible_quorum;
 use crate::commands::bucket::all_buckets;
@@ -28,6 +29,10 @@ pub(super) struct DirectChanges {
     #[arg(long, value_name = "NODE")]
     dead: Vec<String>,
 
+    /// Remove a running node or machine, as with `leave` (repeatable). Staged changes are ignored
+    #[arg(long, value_name = "NODE")]
+    leave: Vec<String>,
+
     /// Add a node or a machine, as with `join` (repeatable). Staged changes are ignored
     #[arg(long, value_name = "FILE")]
     join: Vec<PathBuf>,
@@ -37,7 +42,8 @@ impl DirectChanges {
     /// The changes that were given, if any.
     pub(super) fn changes(&self, known: &KnownLayouts) -> Result<Option<Staged>, Failure> {
         let mut staged = Staged::default();
-        for name in &self.dead {
+        let leaving = self.leave.iter().map(|name| (name, false));
+        for (name, dead) in leaving.chain(self.dead.iter().map(|name| (name, true))) {
             let nodes = named_now(known, known.live.newest().nodes(), name);
             if nodes.is_empty() {
                 return Err(Failure::NotFound(format!(
@@ -45,7 +51,7 @@ impl DirectChanges {
                 )));
             }
             for node in nodes {
-                let change = StagedChange::Leave { dead: true };
+                let change = StagedChange::Leave { dead };
                 staged.changes.insert(node.name.clone(), change);
             }
         }
@@ -60,9 +66,10 @@ impl DirectChanges {
     /// The same changes as command-line arguments, with a space before each.
     pub(super) fn describe(&self) -> String {
         let dead = self.dead.iter().map(|name| format!(" --dead {name}"));
+        let leave = self.leave.iter().map(|name| format!(" --leave {name}"));
         let join = self.join.iter();
         let join = join.map(|path| format!(" --join {}", path.display()));
-        dead.chain(join).collect()
+        dead.chain(leave).chain(join).collect()
     }
 }
 
@@ -106,17 +113,12 @@ impl Staged {
     pub(super) async fn read(client: &Client) -> Result<Staged, Failure> {
         let client = &client.for_commands();
         let mut staged = Staged::default();
-        let mut keys = client
-            .bucket(BUCKET)
-            .keys()
-            .prefix(STAGED_PREFIX)
-            .r(Quorum::Majority);
-        while let Some(key) = keys.next().await.map_err(Failure::new)? {
-            let found = client.bucket(BUCKET).get(&key).r(Quorum::Majority).await;
-            let name = key[STAGED_PREFIX.len()..].to_owned();
-            match found.map_err(Failure::new)? {
-                None => {}
-                Some(found) => staged.insert(name, found)?,
+        for name in Staged::names(client).await? {
+            let key = format!("{STAGED_PREFIX}{name}");
+            match client.bucket(BUCKET).get(&key).r(Quorum::Majority).await {
+                Ok(None) => {}
+                Ok(Some(found)) => staged.insert(name, found)?,
+                Err(error) => return Err(staging_failure(client, error).await),
             }
         }
         Ok(staged)
@@ -223,7 +225,7 @@ impl Staged {
                 .w(Quorum::Majority)
                 .context(staged.contexts.get(name).cloned());
             put.await.map_err(|error| match at {
-                0 => Failure::new(error),
+                0 => Failure::of_request(&error),
                 _ => Failure::new(format!(
                     "staged {at} of {} changes, but not that {name} {}: {error}. Repeat the \
                      command, or remove the changes with `quorate cluster revert`",
@@ -261,7 +263,10 @@ impl Staged {
             .prefix(STAGED_PREFIX)
             .r(Quorum::Majority)
             .await;
-        let keys = keys.map_err(Failure::new)?;
+        let keys = match keys {
+            Ok(keys) => keys,
+            Err(error) => return Err(staging_failure(client, error).await),
+        };
         let names = keys.iter().map(|key| key[STAGED_PREFIX.len()..].to_owned());
         Ok(names.collect())
     }

@@ -1,0 +1,36 @@
+//! The errors of topology commands while too few nodes are available.
+
+use quorate_client::{Client, Error};
+use quorate_protocol::{ApplyLayout, Refusal};
+use quorate_report::down_nodes_hint;
+
+use crate::failure::{Failure, STATUS_HINT};
+
+/// The failure of a request for the staged changes. Without a quorum, it names the command that
+/// does not need them.
+pub(super) async fn staging_failure(client: &Client, error: Error) -> Failure {
+    let facts = match &error {
+        Error::Refused {
+            refusal: Refusal::Unavailable {
+                needed, answered, ..
+            },
+            ..
+        } => format!("{needed} replicas required, {answered} reachable"),
+        Error::QuorumTimeout { .. } => error.to_string(),
+        _ => return Failure::new(error),
+    };
+    let hint = match (client.status().await, client.layouts().await) {
+        (Ok(status), Ok(known)) => down_nodes_hint(&status, &known.live),
+        _ => None,
+    };
+    Failure::new(format!(
+        "quorum unavailable for the staged changes: {facts}. {}",
+        hint.as_deref().unwrap_or(STATUS_HINT)
+    ))
+}
+
+/// Proposes the next layout, and returns its version.
+pub(super) async fn apply_layout(client: &Client, apply: ApplyLayout) -> Result<u64, Failure> {
+    let applied = client.apply_layout(apply).await;
+    applied.map_err(|error| Failure::of_request(&error))
+}

@@ -1,0 +1,156 @@
+//! What the commands and the log say during an outage, and while a replaced disk recovers.
+
+use std::fs;
+use std::time::Duration;
+
+use quorate_tests::{Cluster, Process, wait_until};
+
+use crate::common::{assert_says, run};
+
+const BOUND: Duration = Duration::from_secs(60);
+
+fn await_healthy(cluster: &Cluster) {
+    let is_healthy = || cluster.cli(&["status", "--check"]).code == Some(0);
+    assert!(
+        wait_until(BOUND, is_healthy),
+        "{}",
+        run(cluster, 0, "status")
+    );
+}
+
+/// Waits until the status has these words, and returns it.
+fn await_status(cluster: &Cluster, words: &str) -> String {
+    let mut status = String::new();
+    let has_words = wait_until(BOUND, || {
+        status = cluster.cli(&["status"]).text().to_owned();
+        status.contains(words)
+    });
+    assert!(has_words, "{words:?} is not in {status}");
+    status
+}
+
+/// Three nodes, each with one key of an eventual bucket.
+fn start() -> Cluster {
+    let mut cluster = Cluster::init_as(3, 0, &["--partitions", "16"]);
+    cluster.start_all();
+    await_healthy(&cluster);
+    run(&cluster, 0, "put cart ada milk --w all");
+    cluster
+}
+
+/// With `--nocapture`, the test prints the output for the documentation.
+#[test]
+#[ignore = "slow"]
+fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
+    let mut cluster = start();
+    run(
+        &cluster,
+        0,
+        "bucket create locks --consistency linearizable",
+    );
+    cluster.kill_nodes(&[2, 3]);
+
+    let eventual = "! Reads and writes fail in 16 of 16 partitions of eventual bucket 'cart'";
+    let status = await_status(&cluster, eventual);
+    println!("{status}");
+    assert_says(&status, "Reads with r=1 still work.");
+    assert_says(
+        &status,
+        "16 of 16 partitions of linearizable bucket 'locks'",
+    );
+    assert_says(&status, "! Layout changes fail");
+    let json = cluster.ok(&["status", "-o", "json"]).json();
+    assert_eq!(json["availability"]["can_change_layout"], false);
+    assert_eq!(json["availability"]["outages"][0]["failing_writes"], 16);
+    assert_says(&run(&cluster, 1, "get cart ada"), "`quorate status`");
+
+    let helps = "cluster plan --dead node-2 --dead node-3";
+    for command in ["cluster plan", "cluster leave node-2 --dead"] {
+        let error = run(&cluster, 1, command);
+        println!("{error}");
+        assert_says(&error, &format!("`quorate {helps}`"));
+        assert!(!error.contains("try again"), "{error}");
+    }
+    assert_says(&run(&cluster, 0, helps), "--accept-loss");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_restarted_lone_survivor_exports_with_r_1_and_other_exports_say_why_they_wait() {
+    let mut cluster = start();
+    cluster.kill_nodes(&[1, 2, 3]);
+    cluster.start_node(1);
+    let can_get = || cluster.cli(&["get", "cart", "ada", "--r", "1"]).code == Some(0);
+    assert!(wait_until(BOUND, can_get));
+    assert_says(&run(&cluster, 0, "export cart --r 1"), "milk");
+
+    let mut export = cluster.command(&["export", "cart"]);
+    let mut export = Process::start(&mut export, cluster.dir(), "export");
+    let says_why = || {
+        export
+            .log()
+            .contains("retrying: node-1 refused: 2 replicas")
+    };
+    assert!(wait_until(BOUND, says_why), "{}", export.log());
+    cluster.start_node(2);
+    assert!(export.ended(BOUND).success(), "{}", export.log());
+    assert_says(&export.stdout(), "milk");
+}
+
+/// The recovery needs both other nodes, so it cannot end while one of them is down.
+#[test]
+#[ignore = "slow"]
+fn the_status_and_the_log_follow_the_recovery_of_a_replaced_disk() {
+    let mut cluster = start();
+
+    let has_key = |cluster: &Cluster| {
+        let status = cluster.ok(&["status", "-o", "json"]).json();
+        status["nodes"][1]["keys"] == 1
+    };
+    assert!(wait_until(BOUND, || has_key(&cluster)));
+    // A node reports its commits when it connects. Only then can the others detect their loss.
+    cluster.stop_node(2, BOUND);
+    cluster.start_node(2);
+    await_healthy(&cluster);
+    cluster.kill_nodes(&[2, 3]);
+    fs::remove_dir_all(cluster.data_dir(2)).expect("the disk is lost");
+    cluster.start_node(2);
+
+    let status = await_status(&cluster, "! Reads fail in 16 of 16 partitions");
+    assert_says(&status, "node-2 has lost state");
+    run(&cluster, 1, "get cart ada");
+    let await_log = |cluster: &mut Cluster, words: &str| {
+        let node = cluster.node(2);
+        let is_logged = wait_until(BOUND, || node.log().contains(words));
+        assert!(is_logged, "{words:?} is not in {}", node.log());
+    };
+    await_log(&mut cluster, "recovery started");
+    await_log(&mut cluster, "recovery in progress");
+
+    cluster.start_node(3);
+    await_healthy(&cluster);
+    let status = cluster.ok(&["status", "-o", "json"]).json();
+    assert_eq!(status["nodes"][1]["maintenance"]["recovering"], 0);
+    await_log(&mut cluster, "recovery finished");
+    assert!(wait_until(BOUND, || has_key(&cluster)));
+}
+
+/// The new node does not run yet, so the first one has no other clock to compare its own with.
+#[test]
+#[ignore = "slow"]
+fn a_single_node_stores_timestamps_while_it_grows() {
+    let mut cluster = Cluster::init_as(1, 1, &["--partitions", "16"]);
+    cluster.start_all();
+    let file = cluster.admit_as(2, &[]);
+    let file = file.to_str().expect("a path in text");
+    cluster.ok(&[
+        "cluster",
+        "apply",
+        "--version",
+        "2",
+        "--force",
+        "--join",
+        file,
+    ]);
+    run(&cluster, 0, "put cart ada milk --ttl 1h --w 1");
+}
