@@ -105,19 +105,7 @@ impl Client {
         if config.endpoints.is_empty() {
             return Err(ConfigError::NoEndpoints.into());
         }
-        let credentials = config.credentials();
-        let credentials = credentials.map_err(|error| Error::Credentials {
-            reason: error.to_string(),
-        })?;
-        let tuning = Tuning {
-            max_frame: FRAME_BYTES_MAX,
-            max_queued: QUEUED_BYTES_MAX,
-            ..Tuning::default()
-        };
-        let endpoint = Endpoint::dialler(&credentials, tuning);
-        let transport = Transport::Quic(endpoint.map_err(|error| Error::Socket {
-            reason: error.to_string(),
-        })?);
+        let transport = transport(&config)?;
         let (node, open, described) = find_node(&transport, &config.endpoints, deadline).await?;
         let policy = RegionPolicy {
             region: default_region.resolve(&config, &described.layout, node)?,
@@ -132,4 +120,23 @@ impl Client {
         client.shared.regions().measured(node, round_trip);
         Ok(client)
     }
+}
+
+/// Opens a socket that dials with the credentials in `config`.
+pub(crate) fn transport(config: &ClientConfig) -> Result<Transport, Error> {
+    let credentials = config.credentials();
+    let credentials = credentials.map_err(|error| Error::Credentials {
+        reason: error.to_string(),
+    })?;
+    let tuning = Tuning {
+        max_frame: FRAME_BYTES_MAX,
+        max_queued: QUEUED_BYTES_MAX,
+        ..Tuning::default()
+    };
+    let endpoint = Endpoint::dialler(&credentials, tuning);
+    Ok(Transport::Quic(endpoint.map_err(|error| {
+        Error::Socket {
+            reason: error.to_string(),
+        }
+    })?))
 }

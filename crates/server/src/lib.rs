@@ -51,7 +51,8 @@ pub use run::nodes::{NodeStartError, RunningNodes};
 pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;
 pub use setup::admit::{
-    AdmitOptions, MachineFiles, admit, admit_machine, issue, issue_client, prepare,
+    AdmitOptions, MachineFiles, admit, admit_machine, admitted, issue, issue_client, prepare,
 };
 pub use setup::files::{InitError, NodeFiles};
 pub use setup::init::{InitOptions, InitReport, init, init_at};
+pub use setup::members::Membership;

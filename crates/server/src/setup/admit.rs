@@ -15,6 +15,7 @@ use super::files::{
     write_client, write_json,
 };
 use super::init::{addresses, check_name};
+use super::members::Membership;
 use crate::config::settings_of_nodes;
 use crate::host::addresses::is_loopback;
 
@@ -55,6 +56,7 @@ pub fn admit(dir: &Path, options: &AdmitOptions) -> Result<NodeFiles, InitError>
     let ca = dir.join("ca");
     let nodes = recorded(&ca)?;
     files.settings = settings_of(&dir, &nodes)?;
+    files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
     let node = plan(&dir, options, &nodes)?;
     record(&ca, &node)?;
     let staging = staging_in(&dir)?;
@@ -97,6 +99,7 @@ pub fn admit_machine(
     let ca = dir.join("ca");
     let mut nodes = recorded(&ca)?;
     files.settings = settings_of(&dir, &nodes)?;
+    files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
     let name = free_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
     let known = nodes.len();
     for offset in 0..count.get() {
@@ -343,6 +346,21 @@ pub(crate) fn record(ca: &Path, node: &NodeSpec) -> Result<(), InitError> {
     fs::hard_link(&complete, &path).map_err(io_error("write", &path))?;
     let synced = fs::File::open(&dir).and_then(|dir| dir.sync_all());
     synced.map_err(io_error("sync", &dir))
+}
+
+/// All nodes whose files were created in this cluster directory, in the order of their ids. Empty
+/// if the CA is kept elsewhere.
+///
+/// # Errors
+///
+/// If a description cannot be read.
+pub fn admitted(dir: &Path) -> Result<Vec<NodeSpec>, InitError> {
+    let ca = dir.join("ca");
+    if ca.join(RECORD).exists() {
+        recorded(&ca)
+    } else {
+        Ok(Vec::new())
+    }
 }
 
 /// All recorded nodes, in the order of their ids.

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   DIR/layout.json        the first layout; every node has a copy
+//!   DIR/members.json       the latest known membership; created after the first layout change
 //!   DIR/ca/ca.pem, ca.key  the CA; its key admits nodes and renews certificates, and stays here
 //!   DIR/ca/secret          the cluster's context secret; every node has a copy
 //!   DIR/ca/nodes/          descriptions of all nodes, so that no id is assigned twice

@@ -3,3 +3,4 @@
 pub(crate) mod admit;
 pub(crate) mod files;
 pub(crate) mod init;
+pub(crate) mod members;

@@ -2,8 +2,10 @@
 
 use serde_json::json;
 
+use super::outage::apply_layout;
 use super::plan::planned;
 use super::progress;
+use super::refresh::record_change;
 use super::staged::DirectChanges;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -75,7 +77,8 @@ impl Apply {
                     planned.obstacles.join(" ")
                 )));
             }
-            let version = client.apply_layout(apply).await.map_err(Failure::new)?;
+            let version = apply_layout(&client, apply).await?;
+            record_change(&self.cluster, &client, version).await;
             if format == Format::Table {
                 planned.show_changes()?;
                 output::concerns(&planned.set_concerns)?;
@@ -88,7 +91,7 @@ impl Apply {
                 ));
             }
             if self.follow {
-                return progress::follow(&client, version, format).await;
+                return progress::follow(&self.cluster, &client, version, format).await;
             }
             match format {
                 Format::Json => output::json(&json!({ "version": version })),

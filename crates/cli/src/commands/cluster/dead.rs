@@ -8,6 +8,8 @@ use quorate_ring::NodeId;
 use serde_json::json;
 
 use super::machines::{live_nodes, named_now};
+use super::outage::apply_layout;
+use super::refresh::record_change;
 use super::stranded::revert_stranded_sets;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -81,7 +83,8 @@ impl Dead {
                 alterations: Vec::new(),
             };
             let reverted = revert_stranded_sets(&known, &mut apply);
-            let version = client.apply_layout(apply).await.map_err(Failure::new)?;
+            let version = apply_layout(&client, apply).await?;
+            record_change(&self.cluster, &client, version).await;
             if format == Format::Json {
                 let done = json!({ "version": version, "dead": self.nodes, "concerns": reverted });
                 return output::json(&done);

@@ -9,8 +9,10 @@ mod disk_space;
 mod history;
 mod losses;
 mod machines;
+mod outage;
 mod plan;
 mod progress;
+mod refresh;
 mod set_plan;
 mod stage;
 mod staged;
@@ -50,6 +52,7 @@ enum Command {
     Revert(stage::Revert),
     History(history::History),
     Progress(progress::Progress),
+    Refresh(refresh::Refresh),
     Dead(dead::Dead),
     Pause(throttle::Pause),
     Resume(throttle::Resume),
@@ -69,6 +72,7 @@ impl Cluster {
             Command::Revert(revert) => revert.run(format),
             Command::History(history) => history.run(format),
             Command::Progress(progress) => progress.run(format),
+            Command::Refresh(refresh) => refresh.run(format),
             Command::Dead(dead) => dead.run(format),
             Command::Pause(pause) => pause.run(format),
             Command::Resume(resume) => resume.run(format),

@@ -8,6 +8,7 @@ use quorate_client::Client;
 use quorate_report::{LayoutProgress, LayoutStage, Machines, NodeProgress, group_in_order};
 use tokio::time::Instant;
 
+use super::refresh::record_change;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, remark};
@@ -37,7 +38,7 @@ impl Progress {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             if self.follow {
-                follow(&client, 0, format).await
+                follow(&self.cluster, &client, 0, format).await
             } else {
                 let progress = read_progress(&client).await?;
                 match format {
@@ -141,7 +142,12 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
 
 /// Shows the progress until this layout version, or a later one, is in force, and all regions have
 /// erased the replica sets that they have left.
-pub(super) async fn follow(client: &Client, version: u64, format: Format) -> Result<(), Failure> {
+pub(super) async fn follow(
+    cluster: &ClusterArgs,
+    client: &Client,
+    version: u64,
+    format: Format,
+) -> Result<(), Failure> {
     let began = Instant::now();
     let bar = std::io::stderr().is_terminal().then(|| {
         let style = ProgressStyle::with_template("{bar:30} {msg}");
@@ -161,6 +167,7 @@ pub(super) async fn follow(client: &Client, version: u64, format: Format) -> Res
                     if let Some(bar) = &bar {
                         bar.finish_and_clear();
                     }
+                    record_change(cluster, client, progress.version).await;
                     if format == Format::Json {
                         return output::json(&progress);
                     }
@@ -186,6 +193,13 @@ pub(super) async fn follow(client: &Client, version: u64, format: Format) -> Res
             }
             // A single failure is ignored, because nodes start and stop during a layout change.
             Err(failure) => {
+                if lost_since.is_none() {
+                    let line = format!("    cannot read the progress, retrying: {failure}");
+                    match &bar {
+                        Some(bar) => bar.suspend(|| remark(&line)),
+                        None => remark(&line),
+                    }
+                }
                 let since = *lost_since.get_or_insert_with(Instant::now);
                 if since.elapsed() > Duration::from_secs(30) {
                     return Err(failure);

@@ -6,6 +6,7 @@ use quorate_protocol::{ApplyLayout, ClusterStatus, NodeStatus};
 use quorate_ring::Layout;
 use serde_json::json;
 
+use super::outage::apply_layout;
 use super::progress;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -53,9 +54,9 @@ impl Upgrade {
             let version = if is_in_progress {
                 newest.version()
             } else {
-                client.apply_layout(apply).await.map_err(Failure::new)?
+                apply_layout(&client, apply).await?
             };
-            progress::follow(&client, version, format).await?;
+            progress::follow(&self.cluster, &client, version, format).await?;
             match format {
                 Format::Json => Ok(()),
                 Format::Table => output::line(&format!("The cluster has level {level}.")),

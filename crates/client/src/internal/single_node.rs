@@ -1,0 +1,71 @@
+//! Requests to one node, without routing, retries or failover.
+
+use std::sync::Arc;
+
+use quorate_protocol::{Answer, Header, KnownLayouts, PendingHints, Request};
+use quorate_ring::NodeId;
+
+use crate::config::ClientConfig;
+use crate::connect::transport;
+use crate::dial::dial_endpoint;
+use crate::error::Error;
+use crate::link::{NodeConnection, Transport};
+
+/// A connection to one node, which need not be in any layout. Its methods have no timeout.
+pub struct SingleNode {
+    id: NodeId,
+    connection: Arc<NodeConnection>,
+    _transport: Transport,
+}
+
+impl std::fmt::Debug for SingleNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("SingleNode").field(&self.id).finish()
+    }
+}
+
+impl SingleNode {
+    /// Connects to the node at a QUIC address, with the credentials in `config`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`](crate::Client::connect).
+    pub async fn connect(config: &ClientConfig, address: &str) -> Result<SingleNode, Error> {
+        let transport = transport(config)?;
+        let dialled = dial_endpoint(transport.clone(), address.to_owned()).await;
+        let (id, connection, _) = dialled.map_err(|why| Error::unreachable(vec![why]))?;
+        Ok(SingleNode {
+            id,
+            connection,
+            _transport: transport,
+        })
+    }
+
+    /// The id in the node's certificate.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// The layouts that the node knows. `None` if the request fails.
+    pub async fn layouts(&self) -> Option<KnownLayouts> {
+        match self.call(Request::Layouts).await? {
+            Answer::Layouts(known) => Some(*known),
+            _ => None,
+        }
+    }
+
+    /// The hints that the node stores for other nodes. `None` if the request fails.
+    pub async fn hints(&self) -> Option<Vec<PendingHints>> {
+        let Answer::Status(status) = self.call(Request::Status).await? else {
+            return None;
+        };
+        let own = status.nodes.into_iter().find(|node| node.id == self.id.0);
+        own.map(|node| node.hints)
+    }
+
+    async fn call(&self, request: Request) -> Option<Answer> {
+        let mut sent = self.connection.send(Header::default(), request).ok()?;
+        sent.answer().await.ok()
+    }
+}

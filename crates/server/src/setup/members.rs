@@ -1,0 +1,332 @@
+//! The membership record in a cluster's directory, and the node addresses in its `client.toml`.
+//!
+//! The running nodes decide who is a member. `members.json` caches their latest response, so that
+//! tools know which nodes they may start while the whole cluster is stopped.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::ops::Range;
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::Path;
+
+use quorate_protocol::KnownLayouts;
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use serde::{Deserialize, Serialize};
+use toml::Spanned;
+
+use super::files::{InitError, io_error, read_json};
+use crate::host::addresses::is_loopback;
+
+const FILE: &str = "members.json";
+
+/// The latest known membership of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Membership {
+    /// The version of the latest layout, which may not be in force yet.
+    pub version: u64,
+    /// The nodes of the live layouts, including those that are joining or leaving, except dead
+    /// ones. Ascending by id.
+    pub members: Vec<NodeSpec>,
+    /// The nodes that have left or were declared dead. Ascending by id.
+    pub removed: Vec<NodeSpec>,
+    /// The layout in force.
+    current: Layout,
+}
+
+impl Membership {
+    /// Reads the record in a cluster's directory. Without one, the first layout applies.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read.
+    pub fn read(dir: &Path) -> Result<Membership, InitError> {
+        let first: Layout = read_json(&dir.join("layout.json"))?;
+        let path = dir.join(FILE);
+        if !path.exists() {
+            return Ok(Membership::of(first));
+        }
+        let recorded: Membership = read_json(&path)?;
+        if recorded.current.cluster() != first.cluster() {
+            return Err(InitError::Options(format!(
+                "{} belongs to another cluster than layout.json: delete it",
+                path.display()
+            )));
+        }
+        Ok(recorded)
+    }
+
+    fn of(layout: Layout) -> Membership {
+        Membership {
+            version: layout.version(),
+            members: layout.nodes().to_vec(),
+            removed: Vec::new(),
+            current: layout,
+        }
+    }
+
+    /// Merges the responses of some nodes into the record in `dir`, and updates the addresses in
+    /// `client.toml`. Returns the new record.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or written. Each file is replaced atomically.
+    pub fn update(dir: &Path, responses: &[KnownLayouts]) -> Result<Membership, InitError> {
+        let lock = File::open(dir).map_err(io_error("open", dir))?;
+        lock.lock().map_err(io_error("lock", dir))?;
+        let before = Membership::read(dir)?;
+        let mut membership = before.clone();
+        membership.merge(responses);
+        let client = dir.join("client.toml");
+        if membership != before {
+            let json = serde_json::to_string(&membership).expect("layouts and nodes serialise");
+            replace(&dir.join(FILE), &format!("{json}\n"), &client)?;
+        }
+        let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;
+        let old = fs::read_to_string(&client).map_err(io_error("read", &client))?;
+        let new = membership.update_client(&old).map_err(|error| {
+            InitError::Options(format!("{} is invalid: {error}", client.display()))
+        })?;
+        if new != old {
+            replace(&client, &new, &client)?;
+        }
+        Ok(membership)
+    }
+
+    /// Whether this node is a member.
+    #[must_use]
+    pub fn is_member(&self, id: NodeId) -> bool {
+        self.members.iter().any(|node| node.id == id)
+    }
+
+    /// Whether this node has left or was declared dead.
+    #[must_use]
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.removed.iter().any(|node| node.id == id)
+    }
+
+    /// The layout through which a new node finds the cluster: `first`, unless it names a removed
+    /// node. A layout that is not in force is unsafe, because the node would report it as in force.
+    pub(crate) fn layout_for_new_node(self, first: Layout) -> Layout {
+        let is_stale = first.nodes().iter().any(|node| self.is_removed(node.id));
+        if is_stale && self.current.version() > first.version() {
+            self.current
+        } else {
+            first
+        }
+    }
+
+    /// Ignores older layouts, and those of removed nodes: after a forced change, the dead nodes may
+    /// have chosen layouts of their own.
+    fn merge(&mut self, responses: &[KnownLayouts]) {
+        let age =
+            |known: &KnownLayouts| (known.live.newest().version(), known.live.current.version());
+        let mut responses = Vec::from_iter(responses);
+        responses.sort_by_key(|known| age(known));
+        for known in responses {
+            if known.live.current.cluster() == self.current.cluster()
+                && age(known) > (self.version, self.current.version())
+                && !self.removed.iter().any(|node| node.name == known.node)
+            {
+                self.adopt(known);
+            }
+        }
+    }
+
+    fn adopt(&mut self, known: &KnownLayouts) {
+        let live = &known.live;
+        let in_layouts = live.all().rev().flat_map(Layout::nodes);
+        let in_history = known.history.iter().rev().flat_map(|past| &past.nodes);
+        let all = in_layouts.chain(in_history).chain(&self.members);
+        let mut all: Vec<NodeSpec> = all.chain(&self.removed).cloned().collect();
+        // The sort is stable, so the latest description of each node stays.
+        all.sort_by_key(|node| node.id);
+        all.dedup_by_key(|node| node.id);
+        let is_member = |node: &NodeSpec| live.node(node.id).is_some() && !live.is_dead(node.id);
+        (self.members, self.removed) = all.into_iter().partition(is_member);
+        self.version = live.newest().version();
+        self.current = live.current.clone();
+    }
+
+    /// Updates `endpoints` and `urls` in the text of a `client.toml`. Keeps all other text, and the
+    /// addresses that belong to no node, such as that of a load balancer.
+    fn update_client(&self, text: &str) -> Result<String, toml::de::Error> {
+        #[derive(Deserialize)]
+        struct Lists {
+            endpoints: Spanned<Vec<String>>,
+            urls: Option<Spanned<Vec<String>>>,
+        }
+        let Lists { endpoints, urls } = toml::from_str(text)?;
+        let mut edits: Vec<(Range<usize>, String)> = Vec::new();
+        let new = self.endpoints(endpoints.get_ref());
+        if new != *endpoints.get_ref() {
+            let lines = new.iter().map(|address| format!("    {address:?},\n"));
+            edits.push((
+                endpoints.span(),
+                format!("[\n{}]", String::from_iter(lines)),
+            ));
+        }
+        if let Some(urls) = urls {
+            let new = self.urls(urls.get_ref());
+            if new != *urls.get_ref() {
+                edits.push((urls.span(), format!("{new:?}")));
+            }
+        }
+        edits.sort_by_key(|(span, _)| span.start);
+        let mut text = text.to_owned();
+        for (span, list) in edits.into_iter().rev() {
+            text.replace_range(span, &list);
+        }
+        Ok(text)
+    }
+
+    /// Commands use the region of the first endpoint, so that region stays first.
+    fn endpoints(&self, old: &[String]) -> Vec<String> {
+        let address = |node: &NodeSpec| node.quic.clone();
+        let mut new = self.update_list(old, address, self.members.iter());
+        if let Some(first) = old.first().and_then(|first| self.find(first, address)) {
+            let node = |entry: &String| self.find(entry, address);
+            let is_local = |entry| node(entry).is_some_and(|node| node.region == first.region);
+            if let Some(at) = new.iter().position(is_local) {
+                new[..=at].rotate_right(1);
+            }
+        }
+        new
+    }
+
+    /// The list names nodes of one region, and only if they run on this machine.
+    fn urls(&self, old: &[String]) -> Vec<String> {
+        let url = |node: &NodeSpec| format!("http://{}", node.http);
+        let Some(listed) = old.iter().find_map(|entry| self.find(entry, url)) else {
+            return old.to_vec();
+        };
+        let in_region = self.members.iter().find(|n| n.region == listed.region);
+        let region = in_region.or(self.members.first()).map(|node| &node.region);
+        let is_wanted = |node: &&NodeSpec| Some(&node.region) == region && is_loopback(&node.quic);
+        self.update_list(old, url, self.members.iter().filter(is_wanted))
+    }
+
+    /// Removes the addresses of removed nodes from a list, and appends those of `wanted`.
+    fn update_list<'a>(
+        &self,
+        old: &[String],
+        address: fn(&NodeSpec) -> String,
+        wanted: impl Iterator<Item = &'a NodeSpec>,
+    ) -> Vec<String> {
+        let mut list = old.to_vec();
+        list.retain(|entry| {
+            self.find(entry, address)
+                .is_none_or(|n| self.is_member(n.id))
+        });
+        for entry in wanted.map(address) {
+            if !list.contains(&entry) {
+                list.push(entry);
+            }
+        }
+        list
+    }
+
+    /// The node with this address. A member may have taken over the address of a removed node.
+    fn find(&self, entry: &str, address: fn(&NodeSpec) -> String) -> Option<&NodeSpec> {
+        let mut all = self.members.iter().chain(&self.removed);
+        all.find(|node| address(node) == entry)
+    }
+}
+
+/// Replaces a file atomically and durably. It gets the owner and the mode of `like`.
+fn replace(path: &Path, text: &str, like: &Path) -> Result<(), InitError> {
+    let write = || -> std::io::Result<()> {
+        let dir = path.parent().unwrap_or(Path::new("."));
+        let like = fs::metadata(like)?;
+        let mut draft = tempfile::NamedTempFile::new_in(dir)?;
+        draft.write_all(text.as_bytes())?;
+        // Only root may give a file away.
+        let _ = fchown(draft.as_file(), Some(like.uid()), Some(like.gid()));
+        draft.as_file().set_permissions(like.permissions())?;
+        draft.as_file().sync_all()?;
+        draft.persist(path)?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(io_error("write", path))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use quorate_protocol::{BootstrapThrottle, LiveLayouts};
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::setup::init::{InitOptions, init};
+
+    /// A cluster with nodes 1 and 3 in `eu`, and node 2 in `us`.
+    fn cluster() -> (TempDir, Layout) {
+        let dir = tempfile::tempdir().unwrap();
+        let options = InitOptions {
+            nodes: 3,
+            partitions: Some(16),
+            regions: vec!["eu".to_owned(), "us".to_owned()],
+            ..InitOptions::default()
+        };
+        init(dir.path(), &options).unwrap();
+        let first = read_json(&dir.path().join("layout.json")).unwrap();
+        (dir, first)
+    }
+
+    fn without(layout: &Layout, id: u64) -> Layout {
+        let nodes = layout.nodes().iter().filter(|node| node.id.0 != id);
+        layout.next(nodes.cloned().collect()).unwrap()
+    }
+
+    fn response(node: &str, layout: &Layout) -> KnownLayouts {
+        KnownLayouts {
+            node: node.to_owned(),
+            live: LiveLayouts {
+                current: layout.clone(),
+                changes: Vec::new(),
+                throttle: BootstrapThrottle::default(),
+            },
+            history: Vec::new(),
+            sets: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_removed_node_returns_neither_with_an_older_layout_nor_with_its_own() {
+        let (dir, first) = cluster();
+        let members = |responses: &[KnownLayouts]| {
+            Membership::update(dir.path(), responses).unwrap();
+            let recorded = Membership::read(dir.path()).unwrap();
+            BTreeSet::from_iter(recorded.members.iter().map(|node| node.id.0))
+        };
+        let own = without(&without(&first, 2), 3);
+        let both = [
+            response("node-1", &own),
+            response("node-2", &without(&first, 1)),
+        ];
+        assert_eq!(members(&both), [2, 3].into());
+        assert_eq!(members(&[response("node-3", &first)]), [2, 3].into());
+        assert_eq!(members(&[]), [2, 3].into());
+    }
+
+    #[test]
+    fn client_toml_keeps_its_region_and_the_edits_of_its_user() {
+        let (dir, first) = cluster();
+        let path = dir.path().join("client.toml");
+        let edited = r#"# Mine.
+urls = ["http://127.0.0.1:7401", "https://db.example.org"]
+endpoints = ["127.0.0.1:7401", "127.0.0.1:7402", "balancer:7400"] # Mine too.
+"#;
+        fs::write(&path, edited).unwrap();
+        Membership::update(dir.path(), &[response("node-2", &without(&first, 1))]).unwrap();
+        let updated = r#"# Mine.
+urls = ["https://db.example.org", "http://127.0.0.1:7403"]
+endpoints = [
+    "127.0.0.1:7403",
+    "127.0.0.1:7402",
+    "balancer:7400",
+] # Mine too.
+"#;
+        assert_eq!(fs::read_to_string(&path).unwrap(), updated);
+    }
+}
