@@ -13,7 +13,7 @@
 //!
 //! [`guarantees`] checks the other clients and kinds of values, with faults that aim at timeouts.
 //!
-//! To run both tests for longer:
+//! To run the tests for longer:
 //!
 //! ```text
 //! QUORATE_FAULTS_SECONDS=600 QUORATE_FAULTS_SEED=7 cargo test --profile checked \
@@ -34,6 +34,7 @@ use std::time::{Duration, Instant};
 
 use quorate_sim::history::{Operation, Outcome};
 use quorate_sim::losses::{Loss, excuse};
+use quorate_tests::changes::{complete, stage_joins};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
 use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, count, judge};
 use quorate_tests::nemesis::{Fault, Nemesis};
@@ -147,6 +148,36 @@ fn partition(network: &Network, nodes: u16, side: &[u16]) {
 #[test]
 #[ignore = "slow"]
 fn no_fault_loses_acknowledged_writes_or_restores_deleted_values() {
+    check_faults("faults", |nodes, seed| {
+        let cluster = Cluster::init(nodes);
+        let network = network::between(&cluster, nodes, seed);
+        (cluster, network)
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_fault_loses_acknowledged_writes_in_a_cluster_that_grew_from_one_node() {
+    check_faults("faults-grown", |nodes, seed| {
+        let mut cluster = Cluster::init_with_room(1, nodes - 1);
+        for number in 2..=nodes {
+            let _ = cluster.admit_as(number, &[]);
+        }
+        let network = network::between_regions(&cluster, &vec!["local"; nodes.into()], seed);
+        cluster.start_all();
+        for number in 2..=nodes {
+            stage_joins(&mut cluster, &[(number, "local")]);
+            complete(&cluster);
+        }
+        for number in 1..=nodes {
+            cluster.stop_node(number, BOUND);
+        }
+        (cluster, network)
+    });
+}
+
+/// `create` gets the number of nodes and the seed, and returns a stopped cluster.
+fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network)) {
     let seed = from_environment("QUORATE_FAULTS_SEED", SEED);
     let seconds = from_environment("QUORATE_FAULTS_SECONDS", SECONDS);
     let nodes = from_environment("QUORATE_FAULTS_NODES", NODES);
@@ -156,12 +187,11 @@ fn no_fault_loses_acknowledged_writes_or_restores_deleted_values() {
         "QUORATE_FAULTS_SEED={seed} QUORATE_FAULTS_SECONDS={seconds} QUORATE_FAULTS_NODES={nodes}: \
              durability = \"{durability}\""
     );
-    let mut cluster = Cluster::init(nodes);
-    let network = network::between(&cluster, nodes, seed);
+    let (mut cluster, network) = create(nodes, seed);
     let recorder = Recorder::default();
     let _save = SaveOnPanic {
         logs: cluster.dir().to_owned(),
-        to: Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("faults-{seed}")),
+        to: Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{seed}")),
         recorder: &recorder,
     };
     let mut clients: Vec<Client<'_>> = (0..CLIENTS)
