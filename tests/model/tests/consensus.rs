@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use quorate_model::consensus::Batch::{Empty, Write};
 use quorate_model::consensus::Step::{
-    Crash, Exchange, Learn, LoseDisk, Outbid, Prepare, Propose, Read, Vote,
+    Crash, Exchange, Introduce, Learn, LoseDisk, Outbid, Prepare, Propose, Read, Vote,
 };
 use quorate_model::consensus::{ANSWERS, Bounds, Budget, Defect, LINEARIZABLE, Step};
 use stateright::{Checker, HasDiscoveries, Model};
@@ -365,4 +365,45 @@ fn a_recovery_fences_its_sources() {
         ..Bounds::new(5, budget)
     };
     assert_needs("unfenced source", &bounds, &[Defect::RecoversUnfenced]);
+}
+
+/// Node 2 starts empty, and joins two replicas. It may lose its disk once.
+fn join(script: &[&[Step]]) -> Bounds {
+    let budget = Budget {
+        losses: 1,
+        ..budget([1, 1], 1, 1)
+    };
+    Bounds {
+        joiner: Some(2),
+        proposers: [0, 1],
+        script: script.concat(),
+        ..alteration(0b11, 0b111, budget)
+    }
+}
+
+/// Both old replicas respond to the joiner.
+const INTRODUCTIONS: [Step; 2] = [Introduce(2, 0), Introduce(2, 1)];
+
+#[test]
+#[ignore = "exhaustive"]
+fn a_wiped_joiner_does_not_vote_as_if_it_were_new() {
+    let retirement = [Learn(0), Learn(1), Learn(0), Learn(1)];
+    let bounds = join(&[&bootstrap(), &retirement]);
+    let defects = [Defect::JoinerVotesAsNew, Defect::RecoveryCoversChange];
+    assert_needs("wiped joiner", &bounds, &defects);
+}
+
+#[test]
+fn a_bootstrapping_joiner_votes_if_it_is_new_or_recovered_before_the_change() {
+    let may_vote = |script: &[&[Step]]| {
+        let bounds = join(&[&script.concat(), &[Prepare(0)]]);
+        let mut steps = Vec::new();
+        bounds.actions(&bounds.init_states()[0], &mut steps);
+        steps.contains(&Vote(2, 0))
+    };
+    let (change, wipe) = (&LEARNING[..3], &[LoseDisk(2)][..]);
+    assert!(!may_vote(&[change]));
+    assert!(may_vote(&[change, &INTRODUCTIONS]));
+    assert!(may_vote(&[&INTRODUCTIONS, wipe, &INTRODUCTIONS, change]));
+    assert!(!may_vote(&[&INTRODUCTIONS, wipe, change, &INTRODUCTIONS]));
 }

@@ -4,6 +4,7 @@
 //! Each test prints the number of its states:
 //! `cargo test --profile checked -p quorate-model --test layouts -- --ignored --nocapture`.
 
+use quorate_model::layouts::amnesia::{self, Claim};
 use quorate_model::layouts::transition::{Bounds, Defect};
 use quorate_model::layouts::{Explored, agreement, explore, home};
 
@@ -364,4 +365,134 @@ fn a_forced_layout_is_the_one_that_was_chosen() {
     });
     print("without all that are left", &explored);
     assert!(explored.found.is_some());
+}
+
+/// Three acceptors, of which any one may be wiped.
+fn one_wipe(proposers: &[usize]) -> amnesia::Bounds {
+    amnesia::Bounds {
+        acceptors: 3,
+        proposers: proposers.to_vec(),
+        wipeable: 0b111,
+        wipes: 1,
+        crashes: 0,
+        mortal: 0,
+        forced: 0,
+        claim: Claim::Agreement,
+        without: None,
+    }
+}
+
+/// Checks that the claim holds within the bounds, and that each of the defects breaks it there.
+#[track_caller]
+fn assert_amnesia_needs(name: &str, bounds: &amnesia::Bounds, defects: &[amnesia::Defect]) {
+    for without in [None].into_iter().chain(defects.iter().copied().map(Some)) {
+        let explored = explore(amnesia::Bounds {
+            without,
+            ..bounds.clone()
+        });
+        print(&format!("{name}, without {without:?}"), &explored);
+        assert_eq!(explored.found.is_some(), without.is_some(), "{name}");
+    }
+}
+
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_of_one_node_at_a_time_keeps_agreement() {
+    use amnesia::Defect::{AmnesiacVotes, NoOwnAccept, NoOwnPromise, RecoversFromOne};
+    let defects = [AmnesiacVotes, RecoversFromOne, NoOwnPromise, NoOwnAccept];
+    assert_amnesia_needs("one wipe", &one_wipe(&[0, 1]), &defects);
+    let bounds = amnesia::Bounds {
+        wipes: 3,
+        ..one_wipe(&[0, 1])
+    };
+    assert_amnesia_needs("successive wipes", &bounds, &[]);
+    let bounds = amnesia::Bounds {
+        crashes: 1,
+        ..one_wipe(&[0, 1])
+    };
+    assert_amnesia_needs("a wipe and a crash", &bounds, &[]);
+}
+
+/// The `Accept` of an ended proposal can still arrive, and rests on a forgotten promise. So it is
+/// not enough that a recovery waits for running proposals.
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_needs_the_own_vote_of_a_proposer() {
+    let bounds = amnesia::Bounds {
+        wipeable: 0b001,
+        ..one_wipe(&[0, 1, 2])
+    };
+    let defects = [amnesia::Defect::WaitsInsteadOfOwnVote];
+    assert_amnesia_needs("three ballots", &bounds, &defects);
+}
+
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_with_three_ballots_or_five_nodes_keeps_agreement() {
+    assert_amnesia_needs("three ballots, any wipe", &one_wipe(&[0, 1, 2]), &[]);
+    let bounds = amnesia::Bounds {
+        acceptors: 5,
+        wipeable: 0b100,
+        ..one_wipe(&[0, 1])
+    };
+    assert_amnesia_needs("five nodes", &bounds, &[]);
+}
+
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_recovery_asks_a_proposer_that_is_no_acceptor() {
+    let defects = [amnesia::Defect::SkipsProposer];
+    assert_amnesia_needs("leaving proposer", &one_wipe(&[3, 0]), &defects);
+}
+
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_ends_after_a_power_loss_of_all_nodes() {
+    let bounds = amnesia::Bounds {
+        crashes: 3,
+        claim: Claim::Recovery,
+        ..one_wipe(&[0])
+    };
+    let defects = [amnesia::Defect::OnlyRecoveredRespond];
+    assert_amnesia_needs("power loss", &bounds, &defects);
+}
+
+/// Node 2 fails permanently, so a wiped node cannot recover. Node 1 forces a layout.
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_does_not_block_a_forced_change() {
+    use amnesia::Defect::{ForcedByOne, ForcedNeedsRecovered, WaitsInsteadOfOwnVote};
+    let forced = |first: usize| amnesia::Bounds {
+        mortal: 0b100,
+        forced: 0b10,
+        ..one_wipe(&[first, 1])
+    };
+    assert_amnesia_needs("forced, dead proposer", &forced(2), &[ForcedByOne]);
+    let defects = [WaitsInsteadOfOwnVote];
+    assert_amnesia_needs("forced, live proposer", &forced(0), &defects);
+    let bounds = amnesia::Bounds {
+        crashes: 1,
+        claim: Claim::ForcedChange,
+        ..forced(2)
+    };
+    assert_amnesia_needs("forced, progress", &bounds, &[ForcedNeedsRecovered]);
+}
+
+/// Nodes 0 and 1 both force a layout, below or above the ballot of the dead node.
+#[test]
+#[ignore = "exhaustive"]
+fn amnesia_keeps_agreement_between_forced_changes() {
+    for (proposers, forced, defects) in [
+        ([2, 0, 1], 0b110, &[][..]),
+        ([0, 2, 1], 0b101, &[amnesia::Defect::LateAcceptFromDead]),
+        ([0, 1, 2], 0b011, &[]),
+    ] {
+        let bounds = amnesia::Bounds {
+            crashes: 1,
+            mortal: 0b100,
+            forced,
+            ..one_wipe(&proposers)
+        };
+        assert_amnesia_needs(&format!("two forced, {proposers:?}"), &bounds, defects);
+    }
 }

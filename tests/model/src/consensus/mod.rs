@@ -3,6 +3,7 @@
 //! - `acceptor`: what a replica stores, and how it votes.
 //! - `proposer`: the terms and rounds of an owner.
 //! - `history`: the deltas and answers, and the properties that they must have.
+//! - `joiner`: when a node that starts empty may vote.
 //! - `world`: the replicas, the faults and the layout change.
 //!
 //! `docs/design/linearizable.md` has the rules L1 to L14. Each [`Defect`] removes a part of one.
@@ -10,6 +11,7 @@
 
 mod acceptor;
 mod history;
+mod joiner;
 mod proposer;
 mod world;
 
@@ -79,6 +81,10 @@ pub enum Defect {
     RecoveryOutlastsLayout,
     /// L12: a node proposes although it knows that it is declared dead.
     DeadNodeProposes,
+    /// L12: a node that starts empty votes as if it were new.
+    JoinerVotesAsNew,
+    /// L12: a node may vote for a vnode that it gained before all nodes had responded to it.
+    RecoveryCoversChange,
     /// A2: all layouts have the majority size of the old one.
     OldQuorumSize,
     /// A2: all layouts have the majority size of the new one.
@@ -113,6 +119,9 @@ pub struct Bounds {
     pub new: Option<Nodes>,
     /// The nodes that the second layout declares dead. They still run.
     pub dead: Nodes,
+    /// A replica of only the second layout that cannot tell whether it is new or wiped. If there is
+    /// one, only it loses disks, and it then forgets the layout change too.
+    pub joiner: Option<usize>,
     /// The two nodes that may propose, at any time and without each other's permission.
     pub proposers: [usize; 2],
     /// The events of a whole run, including its script.
@@ -149,6 +158,7 @@ impl Bounds {
             old: (1 << replicas) - 1,
             new: None,
             dead: 0,
+            joiner: None,
             proposers: [0, replicas - 1],
             budget,
             delays_syncs: false,

@@ -4,6 +4,7 @@ use stateright::{Model, Property};
 
 use super::acceptor::{Acceptor, Ballot, Proposal, Request};
 use super::history::{Breach, History};
+use super::joiner::Directories;
 use super::proposer::{Batch, Proposer, Round};
 use super::{Bounds, Budget, Defect, NODES_MAX, Nodes, Stage, contains, is_subset};
 
@@ -43,6 +44,8 @@ pub enum Step {
     LoseDisk(usize),
     /// A node learns of the next stage of the layout change.
     Learn(usize),
+    /// The joiner gets a response from a peer, which records its data directory.
+    Introduce(usize, usize),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -64,6 +67,7 @@ pub struct World {
     proposers: [Proposer; 2],
     /// The delayed request, and its layout version.
     late: Option<(Request, u8)>,
+    directories: Directories,
     budget: Budget,
     history: History,
     has_second_answered: bool,
@@ -79,11 +83,14 @@ impl World {
         let mut nodes = [Node::default(); NODES_MAX];
         for (me, node) in nodes.iter_mut().enumerate() {
             node.to_copy = bounds.bootstrap_sources(me);
+            node.has_lost_state = bounds.joiner == Some(me);
+            node.recovery = node.has_lost_state.then_some(0);
         }
         World {
             nodes,
             proposers: Default::default(),
             late: None,
+            directories: Directories::default(),
             budget: bounds.budget,
             history: History::default(),
             has_second_answered: false,
@@ -94,9 +101,10 @@ impl World {
         let node = &self.nodes[me];
         let is_bootstrapping = node.to_copy != 0 && !contains(bounds.old, me);
         let has_amnesia = node.recovery.is_some() || node.has_lost_state && is_bootstrapping;
+        let is_cleared = bounds.joiner == Some(me) && !node.has_lost_state;
         contains(bounds.primaries(node.stage), me)
             && (node.stage.version() == version || bounds.has(Defect::UnfencedVote))
-            && (!has_amnesia || bounds.has(Defect::AmnesiacVotes))
+            && (!has_amnesia || is_cleared || bounds.has(Defect::AmnesiacVotes))
     }
 
     fn may_own(&self, bounds: &Bounds, me: usize) -> bool {
@@ -159,12 +167,21 @@ impl World {
         let node = &self.nodes[me];
         steps.extend(self.may_learn(bounds, me).then_some(Step::Learn(me)));
         let primaries = bounds.primaries(node.stage);
+        let may_lose = bounds.joiner.map_or(contains(primaries, me), |j| j == me);
+        if bounds.joiner == Some(me) && node.has_lost_state {
+            // The joiner first learns the layout in the response.
+            let peers = bounds.nodes().filter(|peer| {
+                !contains(self.directories.current | 1 << me, *peer)
+                    && self.nodes[*peer].stage.version() <= node.stage.version()
+            });
+            steps.extend(peers.map(|peer| Step::Introduce(me, peer)));
+        }
+        steps.extend((may_lose && self.budget.losses > 0).then_some(Step::LoseDisk(me)));
         if !contains(primaries, me) {
             return;
         }
         steps.extend((node.memory != node.disk).then_some(Step::Sync(me)));
         steps.extend((self.budget.crashes > 0).then_some(Step::Crash(me)));
-        steps.extend((self.budget.losses > 0).then_some(Step::LoseDisk(me)));
         if let Some((_, version)) = self.late
             && self.may_vote(bounds, me, version)
         {
@@ -266,9 +283,14 @@ impl World {
                 if node.to_copy != 0 {
                     node.to_copy = bounds.bootstrap_sources(me);
                 }
+                if bounds.joiner == Some(me) {
+                    node.stage = Stage::Old;
+                    self.directories.replace();
+                }
                 self.restart(bounds, me);
             }
             Step::Learn(me) => self.learn(bounds, me),
+            Step::Introduce(_, peer) => self.directories.current |= 1 << peer,
         }
         for me in bounds.nodes() {
             self.end_recovery(bounds, me);
@@ -359,6 +381,7 @@ impl World {
             Some(Defect::ReportsOnlySyncedRow) => self.nodes[source].disk,
             _ => self.nodes[source].memory,
         };
+        self.directories.current |= u8::from(bounds.joiner == Some(me)) << source;
         let node = &mut self.nodes[me];
         node.memory.merge_row(row);
         node.to_copy &= !(u8::from(bootstraps) << source);
@@ -371,6 +394,9 @@ impl World {
 
     fn end_recovery(&mut self, bounds: &Bounds, me: usize) {
         let node = &mut self.nodes[me];
+        if bounds.joiner == Some(me) && self.directories.exclude_amnesia(bounds, me, node.stage) {
+            node.has_lost_state = false;
+        }
         let others = bounds.primaries(node.stage) & !bounds.known_dead(node.stage) & !(1 << me);
         node.recovery.take_if(|done| {
             is_subset(others, *done)

@@ -2,14 +2,16 @@
 //! chosen, and how replicas move to it while no strict read misses an acknowledged write.
 //!
 //! - [`agreement`]: how the next layout is chosen while two operators propose different ones.
+//! - [`amnesia`]: the same choice while nodes lose their disks or their power.
 //! - [`transition`]: the change from the old layout to the new one, with a few writes in flight, in
 //!   every order of steps.
 //! - [`home`]: the move of a home region, while its write owners use local quorums (A9).
 //!
-//! In these models nodes never forget what they have learnt. So a crash is only a pause.
+//! Except in [`amnesia`], nodes never forget what they have learnt. So a crash is only a pause.
 //! `docs/decisions/0020-changing-the-layout.md` lists the assumptions.
 
 pub mod agreement;
+pub mod amnesia;
 pub mod home;
 pub mod transition;
 
