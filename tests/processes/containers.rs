@@ -4,7 +4,7 @@
 //! of `scripts/deploy/kubernetes/quorate.yaml`.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_tests::changes::{apply, is_done};
@@ -68,6 +68,14 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
         let _ = run(&mut prepare(&cluster, node)).expect(0);
         start(&mut cluster, node);
     }
+    // Nothing that `prepare` writes lets a node found the cluster.
+    let waiting = cluster.cli(&["ready", "--timeout", "3s"]).expect(1);
+    assert!(waiting.stderr.contains("quorate found"), "{waiting:?}");
+    let mut found = quorate_command();
+    found
+        .args(["found", "--config"])
+        .arg(files(&cluster, 1).join("node-1.toml"));
+    let _ = run(&mut found).expect(0);
     cluster.await_all();
     let url = cluster.url(1, "b", "key");
     let _ = http().put(&url).send("value").expect("an answer");
@@ -110,4 +118,36 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     let url = cluster.url(5, "b", "key") + "?r=all";
     let found = http().get(&url).call().expect("an answer");
     assert_eq!(found.into_body().read_to_string().expect("a text"), "value");
+}
+
+/// A copy of the files of `quorate init` contains the founding marker, but it is invalid there.
+#[test]
+fn only_an_operator_starts_a_single_node_from_a_copy() {
+    let mut cluster = Cluster::init(1);
+    let (data, copy) = (cluster.data_dir(1), cluster.dir().join("copy"));
+    let copy_dir = |from: &Path, to: &Path| {
+        let _ = run(Command::new("cp").arg("-Rp").args([from, to])).expect(0);
+    };
+    let config = cluster.node_config(1).display().to_string();
+    let start_with = |cluster: &mut Cluster, command: &str| {
+        cluster.start_node(1);
+        assert!(wait_until(BOUND, || {
+            let ready = cluster.cli(&["ready", "--timeout", "1s"]);
+            assert_eq!(ready.code, Some(1), "{ready:?}");
+            ready.stderr.contains(&format!("quorate {command}"))
+        }));
+        let _ = run(quorate_command().args([command, "--config", &config])).expect(0);
+        cluster.await_all();
+        assert!(wait_until(BOUND, || !data.join("START").exists()));
+    };
+    copy_dir(&data, &copy);
+    fs::remove_dir_all(&data).expect("removed");
+    fs::rename(&copy, &data).expect("renamed");
+    start_with(&mut cluster, "found");
+    cluster.ok(&["put", "b", "k", "v"]);
+
+    cluster.stop_node(1, BOUND);
+    fs::write(data.join("RESTORED"), "").expect("written");
+    start_with(&mut cluster, "force-start");
+    assert_eq!(cluster.ok(&["get", "b", "k"]).text().trim(), "v");
 }

@@ -257,7 +257,7 @@ fn a_too_low_limit_on_open_files_is_refused() {
         refused.stderr.contains("500") && refused.stderr.contains("1024"),
         "{refused:?}"
     );
-    assert!(!cluster.data_dir(1).exists(), "nothing was made");
+    assert!(!cluster.data_dir(1).join("db").exists(), "nothing was made");
     // If only the soft limit is too low, the node raises it.
     let mut node = Process::start(&mut limited("ulimit -S -n 500"), cluster.dir(), "soft");
     let address = cluster.address(1);

@@ -10,7 +10,7 @@ type Layers = &'static [&'static str];
 #[test]
 fn node() {
     let layers = &[
-        "admission api config host_stats kinds levels small_map time",
+        "admission api config host_stats kinds levels permissions small_map time",
         "cluster",
         "replica",
         "context",
@@ -83,10 +83,9 @@ fn context() {
     let layers = &[
         "NodeContext Peer Waiter",
         "backlog reconcile timeouts tombstone_count",
-        "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler \
-         schema_agreement",
+        "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler",
         "consensus pending_requests records",
-        "commit_reports",
+        "commit_reports lifecycle",
     ];
     assert_layers("node", &["context"], layers);
 }
@@ -109,14 +108,14 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 #[test]
 fn protocol() {
     let layers = &[
-        "backoff codec fair_queue flow node_set replica_sets",
+        "backoff codec fair_queue flow node_set lifecycle replica_sets",
         "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
          regions repair trace value",
         "bucket_group key_change",
         "consensus",
-        "coverage explanation maintenance openapi options quorum_timeout",
+        "coverage explanation openapi options quorum_timeout",
         "bucket write",
-        "listing retry",
+        "listing maintenance retry",
         "answer request",
         "bounded",
         "message",

@@ -56,6 +56,21 @@ pub enum Input {
     /// finishes the accepted ones, and still serves other nodes as a replica. The driver may end it
     /// once [`Node::is_drained`](crate::Node::is_drained) is true.
     Drain,
+    /// An operator declares that this node founds a new cluster. The node ignores this unless
+    /// [`Node::awaited_command`](crate::Node::awaited_command) names it.
+    Found,
+    /// An operator declares that no intact peer exists, so that this node's layout and bucket table
+    /// are the current ones. The node ignores this under the same condition.
+    ForceStart,
+}
+
+/// The command with which an operator can end the wait of a node that has no intact peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StartCommand {
+    /// See [`Input::Found`].
+    Found,
+    /// See [`Input::ForceStart`].
+    ForceStart,
 }
 
 /// What a node asks its driver to do.

@@ -11,8 +11,8 @@ use quorate_ring::NodeId;
 
 use crate::levels::Levels;
 
-/// A node's settings. All except `me`, `levels` and `unclean` should be the same on all nodes of a
-/// cluster.
+/// A node's settings. All except `me`, `levels`, `is_founder` and `loss` should be the same on all
+/// nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The id of this node in the layout.
@@ -29,9 +29,21 @@ pub struct Config {
     /// exchanges data with them, and garbage-collects tombstones. Only tests of other features
     /// switch this off.
     pub maintenance: bool,
-    /// Whether the last acknowledged writes may be lost. The driver sets this if the node
-    /// acknowledges writes before a sync, and the machine went down since.
-    pub unclean: bool,
+    /// Whether the data directory was created together with the cluster, by `quorate init`. The
+    /// driver must never set this for a directory that replaces another one.
+    pub is_founder: bool,
+    /// Why acknowledged writes may be missing from the data directory, if the driver knows a cause.
+    pub loss: Option<LossCause>,
+}
+
+/// Why acknowledged writes may be missing from a data directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LossCause {
+    /// The machine went down, or may have, while writes were only in its memory. Layouts and
+    /// Paxos votes are always synced, so they have survived.
+    Unsynced,
+    /// An operator has restored the directory from a copy. Everything in it may be outdated.
+    Restored,
 }
 
 /// The properties of buckets that were never created.

@@ -23,6 +23,7 @@
 //!
 //! - `api`, `config`, `levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
 //!   settings, what each version can read, and a data structure.
+//! - `permissions`: what a node and a vnode may do in each lifecycle state.
 //! - `cluster`: what a node knows of its cluster: layouts, buckets, latencies and clocks. Also the
 //!   rules for quorums.
 //! - `replica`: the data of this node: records, vnodes, Merkle trees, hints and Paxos acceptors.
@@ -55,6 +56,7 @@ mod kinds;
 mod levels;
 mod membership;
 mod node;
+mod permissions;
 mod repair;
 mod replica;
 mod schema;
@@ -64,9 +66,9 @@ mod time;
 pub use admission::{Admission, Demand, Permit, Verdict};
 pub use api::{
     Caller, Event, Input, Output, Overwrite, OwnReplicaStep, RequestLogConfig, SlowRequest,
-    WorkClass,
+    StartCommand, WorkClass,
 };
-pub use config::{BucketDefaults, Config, Limits};
+pub use config::{BucketDefaults, Config, Limits, LossCause};
 pub use coordinator::request_log::words_of;
 pub use host_stats::{HostStats, PeerLink};
 #[doc(hidden)]

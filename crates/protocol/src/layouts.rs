@@ -222,6 +222,7 @@ pub struct ProposedLayout {
 /// The Paxos state of a node for the choice of one layout version: what it has promised and
 /// accepted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Promise {
     /// The version of the layout that is being chosen.
     pub version: u64,
@@ -285,6 +286,16 @@ impl LayoutRequest {
     }
 }
 
+/// Whether an acceptor remembers all its earlier votes on layouts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum Voter {
+    /// It does, or it has recovered them.
+    Recovered,
+    /// It may have forgotten a vote. Only a forced change counts its response.
+    Unrecovered,
+}
+
 /// The reply to a [`LayoutRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
@@ -294,9 +305,9 @@ pub enum LayoutReply {
     State(Box<LiveLayouts>),
     /// The node has durably promised this ballot. It also returns the newest level that it knows,
     /// and the proposal that it had accepted, with its ballot.
-    Promised(Ballot, u32, Option<(Ballot, Box<ProposedLayout>)>),
+    Promised(Ballot, u32, Option<(Ballot, Box<ProposedLayout>)>, Voter),
     /// The node has durably accepted the proposal with this ballot.
-    Accepted(Ballot),
+    Accepted(Ballot, Voter),
     /// The node rejects the proposal, because it has promised this higher ballot.
     Rejected(Ballot),
     /// The layouts that the node knows, as the reply to `Name`.

@@ -24,6 +24,7 @@ mod health;
 mod ids;
 mod key_change;
 mod layouts;
+mod lifecycle;
 mod lifetime;
 mod listing;
 mod maintenance;
@@ -77,7 +78,9 @@ pub use key_change::KeyChange;
 pub use layouts::{
     ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,
     LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, PastLayout, Promise, ProposedLayout,
+    Voter,
 };
+pub use lifecycle::LifecycleState;
 pub use lifetime::{
     CLOCK_OFF_MAX, Lifetime, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
     parse_timestamp, span_text, timestamp_text, ttl_text,
@@ -87,10 +90,10 @@ pub use listing::{
     ScanEntry, Scanned, TypedValue,
 };
 pub use maintenance::{
-    CommitReport, DotStatus, DotStatusRequest, DotStatuses, KeyDigest, KeyRecord, KeyTombstones,
-    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, RANGE_KEYS_MAX,
-    RANGES_MAX, ROOTS_MAX, RangeSummary, Reconcile, RootRequest, StreamPage, StreamRequest,
-    TombstonesRequest, VnodeTombstones,
+    CommitReport, DotStatus, DotStatusRequest, DotStatuses, HandshakeRequest, HandshakeResponse,
+    KeyDigest, KeyRecord, KeyTombstones, MAINTENANCE_KEYS_MAX, MaintenanceReply,
+    MaintenanceRequest, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, ROOTS_MAX, RangeSummary,
+    Reconcile, RootRequest, StreamPage, StreamRequest, TombstonesRequest, VnodeTombstones,
 };
 pub use message::{
     BucketsRequest, DecodeError, FORMAT, Header, Merge, Message, OwnershipId, Read, ReplicaReply,

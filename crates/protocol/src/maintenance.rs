@@ -6,10 +6,12 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
+use crate::bucket::BucketEntry;
 use crate::codec;
 use crate::consensus::AcceptorReport;
 use crate::health::HealthReport;
 use crate::ids::{BucketId, VnodeId};
+use crate::layouts::Promise;
 use crate::repair::Repaired;
 
 /// The maximum number of ranges in one message. The reply for each may contain 256 hashes or a few
@@ -52,6 +54,8 @@ pub enum MaintenanceRequest {
     Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<VnodeId>),
     /// Return the next records of a vnode, in the order of your disk.
     Stream(StreamRequest),
+    /// Return what a node needs after it has started empty, or has lost state.
+    Handshake(HandshakeRequest),
 }
 
 impl MaintenanceRequest {
@@ -70,6 +74,7 @@ impl MaintenanceRequest {
             MaintenanceRequest::Repair(_) => "exchange now",
             MaintenanceRequest::Roots(_) => "get tree roots",
             MaintenanceRequest::Stream(_) => "stream records",
+            MaintenanceRequest::Handshake(_) => "handshake",
         }
     }
 
@@ -113,6 +118,35 @@ pub struct CommitReport {
     pub disconnects: u64,
     /// Whether a majority of clocks contradicts that of the sender.
     pub is_outvoted: bool,
+}
+
+/// Sent to every peer by a node that has started empty, or has lost state.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct HandshakeRequest {
+    /// The random id of the sender's data directory, if the sender may be a new node.
+    pub directory: Option<u64>,
+    /// The digest of the sender's bucket table.
+    pub buckets_digest: u128,
+}
+
+/// What a peer knows of the cluster, and of the sender of a [`HandshakeRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct HandshakeResponse {
+    /// The version of the peer's newest layout.
+    pub layout_version: u64,
+    /// Whether the peer has founded the cluster or learned its state, and was not restored since.
+    pub is_intact: bool,
+    /// The peer's bucket table. `None` if both tables are equal.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub buckets: Option<Vec<BucketEntry>>,
+    /// The first directory id that the sender has reported to this peer.
+    pub first_directory: Option<u64>,
+    /// Whether `quorate found` has just founded the cluster on this peer.
+    pub admits_founders: bool,
+    /// The peer's acceptor state for the next layout.
+    pub promise: Option<Promise>,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.
@@ -287,6 +321,8 @@ pub enum MaintenanceReply {
     Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<Option<u128>>),
     /// The next records of a stream. `None` if the replica declines.
     Stream(Option<StreamPage>),
+    /// The response to a handshake.
+    Handshake(HandshakeResponse),
 }
 
 /// The contents of a range.

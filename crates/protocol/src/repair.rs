@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
+use crate::lifecycle::LifecycleState;
 
 /// Asks all replicas of a partition, in every replica set, to compare their data now and merge the
 /// differences.
@@ -79,9 +80,8 @@ pub struct MaintenanceStatus {
     pub bootstrap_partitions_done: u64,
     /// The number of partitions that it no longer holds, but whose data it still has to delete.
     pub to_drop: u64,
-    /// Whether the node does not know yet if it has lost state, because too few other nodes have
-    /// answered since its start. Until then it answers no read that needs more than one replica.
-    pub unverified: bool,
+    /// The lifecycle state of the node.
+    pub state: LifecycleState,
     /// The pair of replicas whose last successful exchange is the oldest. Absent if this node
     /// shares no partition with other nodes.
     pub oldest: Option<OldestExchange>,

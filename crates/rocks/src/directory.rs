@@ -4,6 +4,7 @@
 //!   DIR/LOCK         locked (flock) by the process that uses the directory; contains its id
 //!   DIR/FORMAT       its format and its level; exists only if the directory is complete
 //!   DIR/FORMAT.new   the same, while the directory is being created, or its level rises
+//!   DIR/START        belongs to the server; may exist before the directory is created
 //!   DIR/db/          the RocksDB database
 //! ```
 //!
@@ -26,6 +27,8 @@ const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_DRAFT: &str = "FORMAT.new";
 const DATABASE: &str = "db";
+/// The name of the only file that the caller may put into a data directory before its first use.
+pub const START_FILE: &str = "START";
 /// The beginning of the FORMAT file of every build, also of version 0.1.0.
 const FORMAT_START: &str = "quorate data directory, ";
 /// The rest of its first line has these words before the format, before the level, and before the
@@ -308,7 +311,7 @@ fn inspect(dir: &Path, readable: Readable) -> Result<State, OpenError> {
     }
 
     // `lost+found` exists if the directory is the root of a file system.
-    let mut known_names = vec![LOCK_FILE, FORMAT_DRAFT, "lost+found"];
+    let mut known_names = vec![LOCK_FILE, FORMAT_DRAFT, START_FILE, "lost+found"];
     if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT, readable.format)?.is_some() {
         // The draft is on disk before the creation of the database starts.
         known_names.push(DATABASE);

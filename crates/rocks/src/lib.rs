@@ -67,7 +67,7 @@ use reads::ReadMemory;
 use space::Space;
 
 pub use counters::{Counters, Distribution};
-pub use directory::{OpenError, Readable};
+pub use directory::{OpenError, Readable, START_FILE};
 pub use options::{Durability, RocksOptions};
 pub use transient::is_transient;
 

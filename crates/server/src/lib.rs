@@ -45,6 +45,7 @@ pub use config::{
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, Distance, REDIS_PORT};
 pub use host::addresses::{host_of, is_loopback};
+pub use host::start_marker::StartMarker;
 pub use quorate_transport::check_reachable;
 pub use run::node::{NodeFailure, RunningNode};
 pub use run::nodes::{NodeStartError, RunningNodes};

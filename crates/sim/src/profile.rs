@@ -460,6 +460,10 @@ pub enum Mutant {
     WriteNewAlone,
     /// A node that is asked to accept a layout acknowledges this, but does not store the layout.
     AcceptAnyLayout,
+    /// A founder with a replaced disk founds the cluster again.
+    FoundAgain,
+    /// Proposers count the layout votes of nodes that have lost state.
+    CountUnrecoveredVotes,
     /// Nodes do not get the session state that the client sends.
     ForgetSessions,
     /// The repair of a corrupt record overwrites later writes to its key (against rule R18).
@@ -590,6 +594,7 @@ impl Mutant {
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,
+            Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile::LIFECYCLE,
             Mutant::BootstrapNothing | Mutant::WriteNewAlone | Mutant::AcceptAnyLayout => {
                 Profile::CHANGES.without_alterations()
             }

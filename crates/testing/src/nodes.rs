@@ -220,7 +220,9 @@ impl Nodes {
             defaults: BucketDefaults::default(),
             limits: Limits::default(),
             maintenance: true,
-            unclean: false,
+            // The disks of these nodes are never replaced.
+            is_founder: true,
+            loss: None,
         };
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);

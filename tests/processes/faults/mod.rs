@@ -316,9 +316,13 @@ fn the_oracle_detects_lost_writes() {
         cluster.kill_node(number);
         let data = cluster.data_dir(number);
         fs::remove_dir_all(data).expect("a node has data");
-        cluster.start_node(number);
     }
-    cluster.await_all();
+    cluster.ok(&[
+        "found",
+        "--config",
+        &cluster.node_config(1).to_string_lossy(),
+    ]);
+    cluster.start_all();
     let rest = at_rest(&mut client, &all_of(NODES), &keys);
     let found = judge(&recorder.history(), &rest);
     for (key, number) in keys.iter().zip(put) {

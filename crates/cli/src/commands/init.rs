@@ -108,6 +108,7 @@ impl Init {
         output::lines(&table.trim_fmt())?;
         output::remark(&format!(
             "\nStart each {} with: quorate server --config FILE\n\
+             If the data is stored elsewhere, run once on one node: quorate found --config FILE\n\
              Then speak to them with: export QUORATE_CONFIG={}",
             if self.nodes_per_machine == 1 {
                 "node"

@@ -29,6 +29,7 @@ pub(crate) mod repair;
 pub(crate) mod replica_set;
 pub(crate) mod server;
 pub(crate) mod sim;
+pub(crate) mod start_marker;
 pub(crate) mod status;
 pub(crate) mod verify;
 pub(crate) mod watch;

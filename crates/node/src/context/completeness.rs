@@ -16,6 +16,7 @@ use quorate_ring::{NodeId, Partition, ReplicaSetId};
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::context::NodeContext;
+use crate::permissions::{Permission, VnodeState};
 
 impl NodeContext {
     /// Marks vnodes as incomplete. Their earlier exchanges do not count any more.
@@ -30,10 +31,35 @@ impl NodeContext {
     /// Records that this node has lost state. `before` is the highest commit number that another
     /// node remembers, or 0.
     pub(crate) fn record_loss(&mut self, before: u64) {
+        // The marks must be on disk before the loss is.
         let own = self.own_vnodes();
-        self.mark_incomplete(&own);
+        self.replica.mark_incomplete(&own);
+        self.exchanged.clear();
         self.replica.record_loss(before);
-        self.continue_schema_agreement();
+        self.update_standing();
+    }
+
+    /// The state of a vnode of this node.
+    pub(crate) fn vnode_state(&self, vnode: VnodeId) -> VnodeState {
+        // A vnode has forgotten no vote if its layout change began after the node's recovery.
+        let current = self.layouts.current().version();
+        let remembers = self
+            .amnesia_up_to()
+            .is_some_and(|version| version <= current);
+        if self.replica.is_complete(vnode) {
+            VnodeState::Complete
+        } else if remembers && self.is_new_on(vnode, self.config.me) {
+            VnodeState::Bootstrapping
+        } else {
+            VnodeState::Recovering
+        }
+    }
+
+    /// Completes each vnode that has had enough exchanges, or needs none.
+    pub(crate) fn complete_recovered_vnodes(&mut self) {
+        for vnode in self.replica.incomplete_vnodes() {
+            self.complete_if_enough(vnode);
+        }
     }
 
     /// Records a complete exchange of a vnode with another replica. Both had the latest layout on
@@ -45,7 +71,7 @@ impl NodeContext {
 
     fn complete_if_enough(&mut self, vnode: VnodeId) {
         let is_mine = self.is_replica(vnode) && self.replica.is_incomplete(vnode);
-        if is_mine && self.has_enough_exchanges(vnode) {
+        if is_mine && self.may(Permission::FinishRecovery) && self.has_enough_exchanges(vnode) {
             let is_new = self.is_new_on(vnode, self.config.me);
             if self.replica.mark_complete(vnode).is_ok() && !is_new {
                 self.emit(Event::Recovered);
@@ -60,7 +86,9 @@ impl NodeContext {
         let me = self.config.me;
         let none = BTreeSet::new();
         let exchanged = self.exchanged.get(&vnode).unwrap_or(&none);
-        if self.replica.losses() > 0 && self.is_linearizable(vnode) {
+        let has_amnesia =
+            self.replica.losses() > 0 && self.vnode_state(vnode) == VnodeState::Recovering;
+        if has_amnesia && self.is_linearizable(vnode) {
             let mut primaries = self.primaries(vnode).into_iter();
             if !primaries.all(|node| node == me || exchanged.contains(&node)) {
                 return false;
@@ -171,9 +199,7 @@ impl NodeContext {
         let mut new = self.own_vnodes();
         new.retain(|v| !self.replica.is_incomplete(*v) && self.is_new_on(*v, me));
         self.replica.mark_incomplete(&new);
-        for vnode in self.replica.incomplete_vnodes() {
-            self.complete_if_enough(vnode);
-        }
+        self.complete_recovered_vnodes();
     }
 
     /// Handles a replica set that is new to this node. This node may have lost data of the set. Or
@@ -189,8 +215,10 @@ impl NodeContext {
         // set had data before the loss, the comparison of bucket tables would have shown it.
         let placement = self.buckets.placement(set);
         let is_first_write = placement.is_some_and(|p| p.replica_set().is_of_cluster())
-            && self.has_compared_tables();
-        let has_lost_state = self.replica.losses() > 0 && !is_first_write;
+            && self.may(Permission::Coordinate);
+        // After vote recovery, this node knows every set that existed before the loss.
+        let has_lost_state =
+            self.replica.losses() > 0 && self.amnesia_up_to().is_none() && !is_first_write;
         let change = self.layouts.change();
         if has_lost_state || change.is_some_and(|c| !c.bootstrapped.contains(&me)) {
             let mut own = self.own_vnodes();

@@ -11,6 +11,7 @@ use crate::api::Event;
 use crate::cluster::clocks::ClockState;
 use crate::cluster::quorum::{QuorumSpec, QuorumState, ReplicaNode};
 use crate::context::{NodeContext, Waiter};
+use crate::permissions::Permission;
 use crate::time::Time;
 
 /// How long a proposer passes on its requests after a rival has preempted it.
@@ -39,29 +40,15 @@ impl NodeContext {
         Ok(quorum)
     }
 
-    /// Refuses if this node may have forgotten its earlier votes (rule L12).
-    fn check_may_vote(&self, vnode: VnodeId) -> Result<(), Refusal> {
-        let is_new = self.replica.losses() == 0 && self.is_new_on(vnode, self.config.me);
-        if self.replica.is_verified() && (self.replica.is_complete(vnode) || is_new) {
-            return Ok(());
-        }
-        let why = "it may have lost state, and does not vote until it has checked with the others";
-        Err(Refusal::Recovering(why.to_owned()))
-    }
-
     /// Refuses unless this node may be the proposer of a vnode now.
     pub(crate) fn check_may_propose(&self, vnode: VnodeId) -> Result<(), Refusal> {
         if !self.is_replica(vnode) {
             let version = self.layouts.version();
             return Err(Refusal::WrongLayout { version });
         }
+        self.replica.check(Permission::ProposeInVnode, vnode)?;
         let backoff = self.proposer_backoffs.get(&vnode);
-        let why = if !self.replica.is_verified() || !self.replica.is_complete(vnode) {
-            "it has just started, has lost state or is new, and is checking with the others"
-        } else if self.layouts.is_dead(self.config.me) {
-            // A replica that recovers would not ask this node for its votes (rule L12).
-            "it was declared dead"
-        } else if backoff.is_some_and(|(until, _)| *until > self.now) {
+        let why = if backoff.is_some_and(|(until, _)| *until > self.now) {
             "a replica out of its reach has taken over the key"
         } else if self.clock_state() == ClockState::Unknown {
             "it has just started, and does not know the time yet"
@@ -123,7 +110,10 @@ impl NodeContext {
     }
 
     fn vote_for_peer(&mut self, asked: &ConsensusRequest) -> Result<Vote, Refusal> {
-        self.check_may_vote(asked.vnode)?;
+        let state = self.vnode_state(asked.vnode);
+        self.replica
+            .standing()
+            .check_for(Permission::VoteInVnode, state)?;
         if let Phase::Accept {
             proposal,
             uses_reserve,

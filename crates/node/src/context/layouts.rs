@@ -161,6 +161,7 @@ impl NodeContext {
             let verifiers = self.verifiers();
             self.replica.set_verifiers(verifiers);
         }
+        self.update_standing();
     }
 
     /// The nodes whose answers verify this one (rule R2). Nodes that are only in later layouts may

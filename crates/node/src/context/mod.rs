@@ -20,6 +20,7 @@ mod consensus;
 pub(crate) mod health;
 pub(crate) mod jobs;
 pub(crate) mod layouts;
+pub(crate) mod lifecycle;
 pub(crate) mod parked;
 pub(crate) mod peers;
 pub(crate) mod pending_requests;
@@ -28,7 +29,6 @@ pub(crate) mod records;
 pub(crate) mod regions;
 pub(crate) mod replicas;
 pub(crate) mod scheduler;
-pub(crate) mod schema_agreement;
 pub(crate) mod timeouts;
 mod tombstone_count;
 
@@ -54,11 +54,11 @@ use crate::config::Config;
 use crate::context::commit_reports::CommitReports;
 use crate::context::health::{Health, PeerHealth};
 use crate::context::jobs::Jobs;
+use crate::context::lifecycle::Lifecycle;
 use crate::context::parked::Parked;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::Regions;
 use crate::context::scheduler::Scheduler;
-use crate::context::schema_agreement::SchemaAgreement;
 use crate::context::timeouts::Timeouts;
 use crate::host_stats::{Full, HostStats};
 use crate::replica::{Replica, VnodeWrite, Written};
@@ -81,7 +81,7 @@ pub(crate) struct NodeContext {
     /// All connected nodes, including nodes in no live layout.
     pub(crate) reachable: BTreeSet<NodeId>,
     pub(crate) buckets: Buckets,
-    schema_agreement: SchemaAgreement,
+    lifecycle: Lifecycle,
     pub(crate) replica: Replica<Waiter>,
     pub(crate) peers: SmallMap<NodeId, Peer>,
     pub(crate) monitoring: Monitoring,
@@ -235,7 +235,7 @@ impl NodeContext {
         config: Config,
         layouts: Layouts,
         buckets: Buckets,
-        schema_agreement: SchemaAgreement,
+        lifecycle: Lifecycle,
         replica: Replica<Waiter>,
         next_id: u64,
         rng: ChaCha12Rng,
@@ -253,7 +253,7 @@ impl NodeContext {
             layout_learned_at: None,
             reachable: BTreeSet::new(),
             buckets,
-            schema_agreement,
+            lifecycle,
             replica,
             local: VecDeque::new(),
             out: Vec::new(),

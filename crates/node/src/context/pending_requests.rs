@@ -29,6 +29,7 @@ pub(crate) struct PendingRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     CommitReport,
+    Handshake,
     /// To compare the roots of Merkle trees with the named node.
     Roots(NodeId),
     /// For the exchange of this vnode.
@@ -105,6 +106,14 @@ impl NodeContext {
             .iter()
             .filter(|(_, asked)| matches(asked));
         matching.map(|(id, _)| *id).collect()
+    }
+
+    /// The nodes that have not replied yet to a request with this purpose.
+    pub(crate) fn peers_asked_for(&self, purpose: &Purpose) -> impl Iterator<Item = NodeId> {
+        let pending = self.pending_requests.values();
+        pending
+            .filter(move |asked| asked.purpose == *purpose)
+            .map(|asked| asked.of)
     }
 
     /// Whether this request is waiting for a reply from this node.

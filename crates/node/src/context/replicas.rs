@@ -15,7 +15,6 @@ use quorate_ring::{NodeId, ReplicaSetId};
 
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::replica::merkle::sums::is_own_bucket;
 use crate::time::Time;
 
 impl NodeContext {
@@ -118,16 +117,6 @@ impl NodeContext {
         })
     }
 
-    /// Refuses a read of the cluster's own bucket, if this node has lost state and may not know yet
-    /// that the bucket is in use. Its vnodes are marked as incomplete only from then on.
-    pub(crate) fn check_knows_use_of(&self, bucket: BucketId) -> Result<(), Refusal> {
-        if self.has_compared_tables() || self.replica.losses() == 0 || !is_own_bucket(bucket) {
-            return Ok(());
-        }
-        let why = "it has lost state, and has not compared its bucket table yet";
-        Err(Refusal::Recovering(why.to_owned()))
-    }
-
     /// Whether this node may serve a request for a vnode. If the request is about the vnode's own
     /// records, this node must be one of its replicas. If it is about hints, this node must not be
     /// one. A region that has left the replica set stores no new hints, but still answers reads of
@@ -169,7 +158,9 @@ impl NodeContext {
     /// Whether this node is a replica for the vnode of a maintenance request.
     pub(crate) fn owns_maintenance_target(&self, request: &MaintenanceRequest) -> bool {
         match request {
-            MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Roots(_) => true,
+            MaintenanceRequest::CommitReport(_)
+            | MaintenanceRequest::Handshake(_)
+            | MaintenanceRequest::Roots(_) => true,
             MaintenanceRequest::Repair(vnode) => self.is_replica(*vnode),
             MaintenanceRequest::Root(asked) => self.is_replica(asked.vnode),
             MaintenanceRequest::Stream(asked) => self.is_replica(asked.vnode),
@@ -325,7 +316,7 @@ impl NodeContext {
             ReplicaRequest::Status | ReplicaRequest::Layout(_) | ReplicaRequest::Buckets(_) => true,
             ReplicaRequest::Ownership(_) | ReplicaRequest::Stopping => true,
             ReplicaRequest::Maintenance(maintenance) => match **maintenance {
-                quorate_protocol::MaintenanceRequest::CommitReport(_) => true,
+                MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Handshake(_) => true,
                 _ => asked == mine,
             },
             ReplicaRequest::Consensus(_) => asked == mine,

@@ -10,6 +10,7 @@ use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::target::Target;
+use crate::context::lifecycle::permission_to_coordinate;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::candidates::{Routing, candidates};
@@ -21,6 +22,7 @@ use crate::coordinator::terms::Terms;
 use crate::coordinator::waiting::{Stage, Waiting, wait_for_disk};
 use crate::coordinator::write::plan::{Decoded, Exclusive, decode_operations, purpose_of};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::permissions::Permission;
 use crate::replica::session::Session;
 
 /// The node that coordinates a request.
@@ -43,6 +45,7 @@ impl Coordinator {
         request: Request,
     ) -> Result<(), Refusal> {
         if let Request::Layouts = request {
+            cx.check(Permission::Administer)?;
             let told = cx.known_layouts()?;
             cx.answer(reply_to, Answer::Layouts(Box::new(told)));
             return Ok(());
@@ -143,7 +146,7 @@ impl Coordinator {
             }
         };
 
-        cx.check_schema_for(target.id)?;
+        cx.check(permission_to_coordinate(target.id))?;
         let is_linearizable = target.policy.is_linearizable();
         if is_linearizable {
             cx.check_may_propose(target.vnode)?;
@@ -198,6 +201,12 @@ impl Coordinator {
         accepted: Accepted,
         request: Request,
     ) -> Result<(), Refusal> {
+        cx.check(match &request {
+            Request::List(list) => permission_to_coordinate(cx.buckets.resolve(&list.bucket).0),
+            // The plan of a forced change names the buckets that it loses.
+            Request::Buckets => Permission::Administer,
+            _ => Permission::Coordinate,
+        })?;
         match request {
             Request::Bucket(request) => self.on_bucket_request(cx, accepted, request),
             Request::Buckets => {
@@ -303,7 +312,7 @@ fn destination(
         }
         None if Coordinator::is_sloppy(request, policy)
             && policy.placement.may_store()
-            && cx.has_joined() =>
+            && cx.may(Permission::CoordinateAsFallback) =>
         {
             Ok(Destination::Fallback)
         }

@@ -2,7 +2,7 @@
 //! retire the old layout.
 //!
 //! - `next_layout` computes the layout that an operator applies.
-//! - `paxos` chooses the next layout, by a vote of the nodes.
+//! - `paxos` chooses the next layout, by a vote of the nodes. `acceptor` casts this node's votes.
 //! - This file stores new layouts, and bootstraps this node's vnodes.
 //! - `cleanup` deletes the data of vnodes that this node no longer holds.
 //! - `erasure` removes a replica set from the files, after this node's region has left the set.
@@ -43,6 +43,7 @@
 //! Like a vnode that has lost state, it answers no reads and does not vote until then, and it
 //! adopts the vector clocks of its sources.
 
+mod acceptor;
 pub(crate) mod cleanup;
 mod erasure;
 pub(crate) mod next_layout;
@@ -62,6 +63,7 @@ use crate::context::NodeContext;
 use crate::membership::erasure::Erasure;
 use crate::membership::next_layout::ComputedLayout;
 use crate::membership::paxos::Proposer;
+use crate::permissions::Permission;
 use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
 
@@ -196,7 +198,10 @@ impl Membership {
             return false;
         };
         let me = cx.config.me;
-        if change.chosen.layout.node(me).is_none() || change.bootstrapped.contains(&me) {
+        if change.chosen.layout.node(me).is_none()
+            || change.bootstrapped.contains(&me)
+            || !cx.may(Permission::FinishRecovery)
+        {
             return false;
         }
         // An alteration may copy no data, so the throttle alone would not pause it.

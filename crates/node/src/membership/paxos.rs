@@ -16,24 +16,29 @@
 //! If so many nodes are dead that no majority is left, all remaining nodes choose. These include
 //! the nodes of older layouts that are still live. At least one of the remaining nodes took part in
 //! every earlier choice, unless the majority that made it is dead as a whole.
+//!
+//! The vote of an acceptor that may have forgotten an earlier one does not count. A forced change
+//! counts it, but only if all remaining nodes vote.
+//!
+//! *Invariant:* a phase completes only once the proposer's own disk has the request, even if the
+//! proposer is no acceptor. So a recovering acceptor learns of each vote that may be counted.
 
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, Ballot, Coverage, LayoutReply, LayoutRequest, Message, Promise,
-    ProposedLayout, QuorumTimeout, Refusal, ReplicaRequest, RequestId, last_region_text,
+    Answer, ApplyLayout, Ballot, Coverage, LayoutReply, LayoutRequest, Message, ProposedLayout,
+    QuorumTimeout, Refusal, ReplicaRequest, RequestId, Voter, last_region_text,
 };
 use quorate_ring::{Layout, Losses, NodeId};
-use quorate_storage::Batch;
 
-use crate::cluster::layouts::{Layouts, follows};
+use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext};
 use crate::levels::newest;
 use crate::membership::Membership;
 use crate::membership::next_layout::LayoutJob;
-use crate::replica::rows::meta;
+use crate::permissions::Permission;
 use crate::time::Time;
 
 /// The maximum number of rounds of one proposer.
@@ -43,11 +48,12 @@ const ROUNDS_MAX: u32 = 16;
 const CHANGES_MAX: usize = 4;
 /// The maximum round number. Proposers continue from the highest round that they have seen, so one
 /// absurdly high number would leave no room for later rounds.
-const ROUND_MAX: u64 = 1 << 48;
+pub(super) const ROUND_MAX: u64 = 1 << 48;
 
 /// The state of one proposer.
 #[derive(Debug)]
 pub(crate) struct Proposer {
+    me: NodeId,
     wanted: ProposedLayout,
     /// The nodes of the previous layout.
     previous_nodes: BTreeSet<NodeId>,
@@ -66,8 +72,14 @@ pub(crate) struct Proposer {
     rounds: u32,
     /// The layout to be accepted, once enough acceptors have promised.
     proposed: Option<ProposedLayout>,
-    /// The acceptors that have promised, or accepted, in this round.
+    /// The participants that have promised, or accepted, in this round.
     agreed: BTreeSet<NodeId>,
+    /// Those of them that may have forgotten an earlier vote.
+    unrecovered: BTreeSet<NodeId>,
+    /// Whether the operator has declared nodes dead, and accepts a loss.
+    is_forced: bool,
+    /// Whether any round has asked the acceptors to accept a layout.
+    has_proposed: bool,
     /// The nodes that will not agree in this round.
     lost: BTreeSet<NodeId>,
     /// Whether one of the lost nodes refused only because it does not use the latest layout yet. It
@@ -96,7 +108,13 @@ enum Next {
 }
 
 impl Proposer {
-    fn new(wanted: ProposedLayout, known: &Layouts, attempt: u64) -> Self {
+    fn new(
+        me: NodeId,
+        wanted: ProposedLayout,
+        known: &Layouts,
+        accept_loss: bool,
+        attempt: u64,
+    ) -> Self {
         let previous_nodes = known.newest().nodes().iter().map(|n| n.id);
         let previous_nodes: BTreeSet<NodeId> = previous_nodes.collect();
         let mut witnesses = BTreeSet::new();
@@ -115,6 +133,8 @@ impl Proposer {
             (previous_nodes.clone(), previous_nodes.len() / 2 + 1)
         };
         Proposer {
+            is_forced: accept_loss && !wanted.dead.is_empty(),
+            me,
             wanted,
             previous_nodes,
             acceptors,
@@ -125,6 +145,8 @@ impl Proposer {
             rounds: 0,
             proposed: None,
             agreed: BTreeSet::new(),
+            unrecovered: BTreeSet::new(),
+            has_proposed: false,
             lost: BTreeSet::new(),
             is_too_early: false,
             highest_accepted: None,
@@ -145,6 +167,34 @@ impl Proposer {
             || accepted.dead.is_superset(&self.wanted.dead)
     }
 
+    /// The acceptors and the proposer.
+    fn participants(&self) -> BTreeSet<NodeId> {
+        self.acceptors.iter().copied().chain([self.me]).collect()
+    }
+
+    /// How many of these participants have a vote that counts in an ordinary change.
+    fn count_recovered(&self, voters: &BTreeSet<NodeId>) -> usize {
+        let acceptors = voters.intersection(&self.acceptors);
+        acceptors
+            .filter(|node| !self.unrecovered.contains(node))
+            .count()
+    }
+
+    /// Whether the votes of these participants would suffice.
+    fn is_quorum(&self, voters: &BTreeSet<NodeId>) -> bool {
+        let mut remaining = self.acceptors.difference(&self.wanted.dead);
+        voters.contains(&self.me)
+            && (self.count_recovered(voters) >= self.needed
+                || (self.is_forced && remaining.all(|node| voters.contains(node))))
+    }
+
+    fn count_vote(&mut self, from: NodeId, voter: Voter) {
+        self.agreed.insert(from);
+        if voter == Voter::Unrecovered {
+            self.unrecovered.insert(from);
+        }
+    }
+
     fn next(&self) -> Next {
         if self.chosen.is_some() {
             return Next::Wait;
@@ -152,18 +202,18 @@ impl Proposer {
         if self.lost.iter().any(|node| self.witnesses.contains(node)) {
             return Next::Fail;
         }
-        if self.agreed.len() >= self.needed {
+        if self.is_quorum(&self.agreed) {
             return match self.proposed {
                 None if self.witnesses_heard.len() < self.witnesses.len() => Next::Wait,
                 None => Next::Propose,
                 Some(_) => Next::Chosen,
             };
         }
-        let left = self.acceptors.len() - self.lost.len();
+        let left = &self.participants() - &self.lost;
         let may_retry = self.is_too_early && self.rounds < ROUNDS_MAX;
         // A retry waits for the remaining nodes first. This also gives the disks of all nodes time
         // before the next round.
-        if left >= self.needed || (may_retry && left > self.agreed.len()) {
+        if self.is_quorum(&left) || (may_retry && left.len() > self.agreed.len()) {
             Next::Wait
         } else if may_retry {
             Next::Retry
@@ -177,11 +227,26 @@ impl Proposer {
         let is_awaited = |all: &BTreeSet<NodeId>, heard: &BTreeSet<NodeId>| {
             all.contains(&node) && !heard.contains(&node)
         };
-        if is_awaited(&self.acceptors, &self.agreed)
+        if is_awaited(&self.participants(), &self.agreed)
             || is_awaited(&self.witnesses, &self.witnesses_heard)
         {
             self.lost.insert(node);
         }
+    }
+
+    /// The response if too few acceptors can vote. It names those that have not recovered.
+    fn failure(&self, cx: &NodeContext) -> Answer {
+        if self.has_proposed || self.unrecovered.is_empty() || self.is_forced {
+            return self.without_quorum(QuorumFailure::Unreachable);
+        }
+        let names = Vec::from_iter(self.unrecovered.iter().map(|node| cx.name_of(*node)));
+        Answer::Refused(Refusal::Conflict(format!(
+            "too few nodes can vote on the layout: {} required; {} may have lost state and cannot \
+             vote until the other nodes have responded. Start all nodes, or remove permanently \
+             lost ones with --dead and --accept-loss",
+            self.needed,
+            names.join(", ")
+        )))
     }
 
     /// The answer if the vote has failed. Its outcome is unknown, because some nodes may have
@@ -189,7 +254,7 @@ impl Proposer {
     pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
         Answer::QuorumTimeout(QuorumTimeout {
             needed: self.needed as u32,
-            answered: self.agreed.len() as u32,
+            answered: self.count_recovered(&self.agreed) as u32,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
@@ -204,84 +269,6 @@ fn has_lost_majority(nodes: &BTreeSet<NodeId>, dead: &BTreeSet<NodeId>) -> bool 
 }
 
 impl Membership {
-    // ---- As an acceptor ----
-
-    /// What this node has promised for the layout of this version.
-    fn promised_for(&self, version: u64) -> Option<&Promise> {
-        self.promised.as_ref().filter(|p| p.version == version)
-    }
-
-    /// Whether this node is an acceptor for a layout of this version. It must be in a live layout,
-    /// and the previous version must be the latest one that it knows.
-    fn is_acceptor_for(&self, cx: &NodeContext, version: u64) -> bool {
-        self.awaiting_disk.is_none()
-            && cx.layouts.version() + 1 == version
-            && cx.layouts.node(cx.config.me).is_some()
-    }
-
-    /// Handles a proposer's `Prepare`.
-    pub(crate) fn promise(
-        &mut self,
-        cx: &mut NodeContext,
-        version: u64,
-        ballot: Ballot,
-    ) -> LayoutReply {
-        if !self.is_acceptor_for(cx, version) || ballot.round > ROUND_MAX {
-            return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
-        }
-        let known = self.promised_for(version);
-        if let Some(known) = known.filter(|p| p.promised > ballot) {
-            return LayoutReply::Rejected(known.promised);
-        }
-        let accepted = known.and_then(|p| p.accepted.clone());
-        let promise = Promise {
-            version,
-            promised: ballot,
-            accepted: accepted.clone(),
-        };
-        match self.keep_promise(cx, promise) {
-            Ok(()) => LayoutReply::Promised(ballot, newest(cx.config.levels), accepted),
-            Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
-        }
-    }
-
-    /// Handles a proposer's `Accept`.
-    pub(crate) fn accept_layout(
-        &mut self,
-        cx: &mut NodeContext,
-        ballot: Ballot,
-        proposed: ProposedLayout,
-    ) -> LayoutReply {
-        let version = proposed.layout.version();
-        let is_valid = follows(cx.layouts.newest(), &proposed).is_ok();
-        if !self.is_acceptor_for(cx, version) || !is_valid {
-            return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
-        }
-        if let Some(known) = self.promised_for(version).filter(|p| p.promised > ballot) {
-            return LayoutReply::Rejected(known.promised);
-        }
-        // The promise contains the layout, so it is of the same level.
-        let marked = cx.mark_level(&proposed.layout);
-        let promise = Promise {
-            version,
-            promised: ballot,
-            accepted: Some((ballot, Box::new(proposed))),
-        };
-        match marked.and_then(|()| self.keep_promise(cx, promise)) {
-            Ok(()) => LayoutReply::Accepted(ballot),
-            Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
-        }
-    }
-
-    /// Writes a promise to disk. The proposer gets the reply only when the disk has it.
-    fn keep_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
-        let mut batch = Batch::new();
-        meta::put_promise(&promise, &mut batch);
-        cx.replica.commit_synced(batch).map_err(|_| ())?;
-        self.promised = Some(promise);
-        Ok(())
-    }
-
     /// The latest layouts that this node knows, even if they are not on disk yet.
     pub(crate) fn latest_layouts<'a>(&'a self, cx: &'a NodeContext) -> &'a Layouts {
         let awaiting_disk = self.awaiting_disk.as_ref();
@@ -323,6 +310,7 @@ impl Membership {
         apply: &ApplyLayout,
         attempt: u64,
     ) -> Result<Proposer, Refusal> {
+        cx.check(Permission::ProposeLayouts)?;
         let known = self.latest_layouts(cx);
         let newest = known.newest();
         let version = newest.version();
@@ -378,7 +366,7 @@ impl Membership {
         }
         let wanted = ProposedLayout { layout, dead };
         self.check_last_regions(cx, &wanted)?;
-        let proposer = Proposer::new(wanted, known, attempt);
+        let proposer = Proposer::new(cx.config.me, wanted, known, apply.accept_loss, attempt);
         let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
         if acceptors == 0 {
             return Err(Refusal::Impossible(
@@ -471,6 +459,7 @@ impl Membership {
         proposer.rounds += 1;
         proposer.proposed = None;
         proposer.agreed.clear();
+        proposer.unrecovered.clear();
         proposer.witnesses_heard.clear();
         proposer.lost.clear();
         proposer.is_too_early = false;
@@ -479,7 +468,7 @@ impl Membership {
         self.ask_acceptors(cx, id, asked);
     }
 
-    /// Sends a request to all acceptors, and a `Prepare` to the witnesses too.
+    /// Sends a request to all participants, and a `Prepare` to the witnesses too.
     fn ask_acceptors(&mut self, cx: &mut NodeContext, id: RequestId, asked: LayoutRequest) {
         let Some(deadline) = self.proposer(id).map(|proposal| proposal.deadline) else {
             return;
@@ -487,9 +476,9 @@ impl Membership {
         let asks_all = matches!(asked, LayoutRequest::Prepare(..));
         let Some(asked_of) = self.proposer(id).map(|c| {
             if asks_all {
-                &c.acceptors | &c.witnesses
+                &c.participants() | &c.witnesses
             } else {
-                c.acceptors.clone()
+                c.participants()
             }
         }) else {
             return;
@@ -524,11 +513,11 @@ impl Membership {
             return;
         };
         let is_witness = proposer.witnesses.contains(&from);
-        if !proposer.acceptors.contains(&from) && !is_witness {
+        if !proposer.participants().contains(&from) && !is_witness {
             return;
         }
         match reply {
-            LayoutReply::Promised(ballot, newest_level, accepted)
+            LayoutReply::Promised(ballot, newest_level, accepted, voter)
                 if proposer.proposed.is_none() && ballot == proposer.ballot =>
             {
                 let level = proposer.wanted.layout.level();
@@ -556,13 +545,13 @@ impl Membership {
                 if is_witness {
                     proposer.witnesses_heard.insert(from);
                 } else {
-                    proposer.agreed.insert(from);
+                    proposer.count_vote(from, voter);
                 }
             }
-            LayoutReply::Accepted(ballot)
+            LayoutReply::Accepted(ballot, voter)
                 if !is_witness && proposer.proposed.is_some() && ballot == proposer.ballot =>
             {
-                proposer.agreed.insert(from);
+                proposer.count_vote(from, voter);
             }
             LayoutReply::Rejected(by) if by > proposer.ballot => {
                 if proposer.rounds >= ROUNDS_MAX {
@@ -628,7 +617,7 @@ impl Membership {
                 self.prepare(cx, id, round);
             }
             Next::Fail => {
-                let answer = proposer.without_quorum(QuorumFailure::Unreachable);
+                let answer = proposer.failure(cx);
                 self.end_proposal(id, answer);
             }
             Next::Propose => {
@@ -638,7 +627,9 @@ impl Membership {
                     .map(|(_, proposed)| proposed);
                 let proposed = before.unwrap_or_else(|| proposer.wanted.clone());
                 proposer.proposed = Some(proposed.clone());
+                proposer.has_proposed = true;
                 proposer.agreed.clear();
+                proposer.unrecovered.clear();
                 let asked = LayoutRequest::Accept(proposer.ballot, Box::new(proposed));
                 self.ask_acceptors(cx, id, asked);
             }
@@ -741,8 +732,8 @@ mod tests {
             dead: dead.iter().copied().map(NodeId).collect(),
         };
         let known = Layouts::only(current.clone());
-        let usual = Proposer::new(proposed(&[0, 1, 3], &[2]), &known, 1);
-        let forced = Proposer::new(proposed(&[0, 3, 4], &[1, 2]), &known, 1);
+        let usual = Proposer::new(NodeId(0), proposed(&[0, 1, 3], &[2]), &known, false, 1);
+        let forced = Proposer::new(NodeId(0), proposed(&[0, 3, 4], &[1, 2]), &known, true, 1);
         assert_eq!((usual.acceptors.len(), usual.needed), (3, 2));
         assert_eq!((forced.acceptors.len(), forced.needed), (1, 1));
         let before = proposed(&[0, 1, 2, 3], &[]);

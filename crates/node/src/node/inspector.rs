@@ -12,6 +12,7 @@ use crate::api::WorkClass;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker as _;
 use crate::node::Node;
+use crate::permissions::Permission;
 use crate::replica::merkle::sums::is_own_bucket;
 use crate::replica::rows::leaves::{self, Leaf};
 
@@ -71,7 +72,7 @@ impl Inspector<'_> {
     /// Only then does it know whether its disk was rolled back (rule R2).
     #[must_use]
     pub fn is_verified(&self) -> bool {
-        self.cx.replica.is_verified()
+        self.cx.may(Permission::VoteOnMissingValues)
     }
 
     /// The dot clock of the vnode that holds a key.

@@ -108,8 +108,10 @@ impl Node {
         let reads_switch = is.reading().version() > was.reading().version();
         let has_new_throttle = is.throttle() != was.throttle();
         // If the oldest live layout is newer than all layouts that this node knew, it has missed a
-        // whole layout change. Its vnodes may lack data that has moved.
-        let missed_a_change = is.current().version() > was.version();
+        // whole layout change. Its vnodes may lack data that has moved, unless it was no member.
+        let me = self.cx.config.me;
+        let was_member = was.node(me).is_some() || is.current().node(me).is_some();
+        let missed_a_change = was_member && is.current().version() > was.version();
         let has_own_update = self.membership.take_own_update();
         if reads_switch {
             self.cx.emit(Event::LayoutComplete);
@@ -118,6 +120,7 @@ impl Node {
             self.cx.emit(Event::LayoutRetired);
         }
         if !has_begun && !has_ended && !reads_switch {
+            self.cx.update_standing();
             // Pass on only what this node was the first to know. Other nodes do the same. If a node
             // misses something, its next `CommitReport` shows that.
             if has_own_update {
@@ -161,7 +164,7 @@ impl Node {
             self.cx.update_staying_vnodes();
         }
         self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
-        let (buckets, me) = (&self.cx.buckets, self.cx.config.me);
+        let buckets = &self.cx.buckets;
         self.cx.jobs.retain_jobs_of(|vnode| {
             let placement = buckets.placement(vnode.set);
             placement.is_some_and(|p| p.is_replica(vnode, me))
@@ -175,6 +178,7 @@ impl Node {
             self.cx.report_commits(self.cx.up_peers());
         }
         self.remove_old_peers();
+        self.continue_lifecycle();
         self.membership.answer_applied(&mut self.cx);
         self.answer_ended_proposals();
         self.on_local();

@@ -64,7 +64,6 @@ impl Node {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
             self.cx.check_health();
             self.cx.send_commit_reports();
-            self.cx.continue_schema_agreement();
             // Do this only some time after the start. Nodes of other regions take longer to
             // connect, and may remember a higher commit number of this node.
             if self
@@ -74,6 +73,7 @@ impl Node {
             {
                 self.cx.replica.verify_without_the_rest(&self.cx.reachable);
             }
+            self.continue_lifecycle();
             self.resume_stalled_logs();
             // An owner must stay a replica until its rounds have ended (rule L11).
             let leaves = |vnode| !self.cx.is_in_latest_layout(vnode);
@@ -164,6 +164,11 @@ impl Node {
                     peer.is_report_due = true;
                 }
             }
+            Purpose::Handshake => {
+                if let Some(MaintenanceReply::Handshake(response)) = reply {
+                    self.on_handshake_response(of, response);
+                }
+            }
             Purpose::Roots(peer) => self
                 .anti_entropy
                 .on_roots_reply(&mut self.cx, peer, of, reply),
@@ -188,12 +193,12 @@ impl Node {
     /// Another node reports the highest commit number that it remembers of this node. If it is
     /// higher than this node's own, this node has lost state.
     fn on_remembered(&mut self, by: NodeId, before: u64) {
-        if self.cx.replica.check_for_loss(by, before) {
-            self.cx.emit(Event::LossFound);
-            self.cx.record_loss(before);
-            self.anti_entropy.restart_exchanges(&mut self.cx);
-            self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
-        }
+        self.update_lifecycle(|node| {
+            if node.cx.replica.check_for_loss(by, before) {
+                node.cx.emit(Event::LossFound);
+                node.cx.record_loss(before);
+            }
+        });
     }
 
     /// Returns the highest commit number that this node remembers from the sender's earlier starts.
@@ -261,6 +266,7 @@ impl Node {
                 };
                 Ok(MaintenanceReply::Known(self.on_commit_report(from, report)))
             }
+            MaintenanceRequest::Handshake(request) => return self.on_handshake(waiter, &request),
             MaintenanceRequest::Repair(vnode) => {
                 return self.anti_entropy.on_demand(&mut self.cx, waiter, vnode);
             }

@@ -20,6 +20,7 @@ use crate::context::{Local, ReplyTo, Waiter};
 use crate::coordinator::accept;
 use crate::node::Node;
 use crate::node::prefetch::Arrival;
+use crate::permissions::Permission;
 use crate::replica::write::extensions::Unwritten;
 
 impl Node {
@@ -142,7 +143,7 @@ impl Node {
     }
 
     /// Handles the parked requests whose bucket generations are known now.
-    fn handle_parked(&mut self) {
+    pub(super) fn handle_parked(&mut self) {
         for (from, message) in self.schema.resume_parked(&mut self.cx) {
             self.on_message(from, message);
         }
@@ -169,10 +170,10 @@ impl Node {
         let stale = match &request {
             ReplicaRequest::Merge(merge) => {
                 let mut changes = merge.changes.iter();
-                changes.find_map(|change| reject(change.bucket, merge.vnode.set))
+                let denied = self.cx.check(Permission::AcceptWrites).err();
+                denied.or_else(|| changes.find_map(|change| reject(change.bucket, merge.vnode.set)))
             }
-            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.set)
-                .or_else(|| self.cx.check_knows_use_of(read.bucket).err()),
+            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.set),
             _ => None,
         };
         if let Some(refusal) = stale {
@@ -328,7 +329,6 @@ impl Node {
     pub(crate) fn on_reply(&mut self, from: NodeId, id: RequestId, mut reply: ReplicaReply) {
         if let ReplicaReply::Buckets(entries) = reply {
             self.cx.on_table(entries.unwrap_or_default());
-            self.cx.on_table_compared(from, id);
             self.membership.on_table_compared(from, id);
             return self.handle_parked();
         }

@@ -11,6 +11,7 @@
 //! - `requests` begins requests, and handles timers.
 //! - `messages` handles the messages of other nodes, and the loss of a node.
 //! - `layouts` handles messages about layouts, and switches to new ones.
+//! - `lifecycle` handles the handshakes of nodes that have started empty or have lost state.
 //! - `background` runs the next step of background work, and `maintenance` handles its messages.
 //! - `slices` runs the next slice of a long job.
 //! - `prefetch` lets work wait until its rows are in memory.
@@ -21,6 +22,7 @@
 mod background;
 mod inspector;
 mod layouts;
+mod lifecycle;
 mod maintenance;
 mod messages;
 mod prefetch;
@@ -37,11 +39,11 @@ use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use crate::anti_entropy::AntiEntropy;
-use crate::api::{Input, Output};
+use crate::api::{Input, Output, StartCommand};
 use crate::cluster::buckets::Buckets;
 use crate::config::Config;
+use crate::context::lifecycle::Lifecycle;
 use crate::context::scheduler::Worker as _;
-use crate::context::schema_agreement::SchemaAgreement;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::read::hedging::Hedging;
@@ -111,12 +113,12 @@ impl Node {
         let level = levels::find(config.levels, layouts.newest().level())?;
         storage.mark_level(level).map_err(|e| e.to_string())?;
         let buckets = Buckets::load(&config, &layouts, meta::buckets(&*storage)?)?;
-        let schema_agreement = SchemaAgreement::load(&*storage).map_err(|e| e.to_string())?;
         let promised = meta::promise(&*storage)?;
         let mut rng = ChaCha12Rng::from_seed(seed);
         // Request ids begin at a random number. So a late answer to a request from before a restart
         // matches no request of this run.
         let next_id = rng.next_u64() >> 1;
+        let lifecycle = Lifecycle::load(&*storage, next_id).map_err(|e| e.to_string())?;
         let mut replica_seed = [0; 32];
         rng.fill_bytes(&mut replica_seed);
         let replica = Replica::new(
@@ -126,16 +128,7 @@ impl Node {
         )
         .map_err(|e| e.to_string())?;
         let hedging = Hedging::new(&config.limits);
-        let is_unclean = config.unclean;
-        let cx = NodeContext::new(
-            config,
-            layouts,
-            buckets,
-            schema_agreement,
-            replica,
-            next_id,
-            rng,
-        );
+        let cx = NodeContext::new(config, layouts, buckets, lifecycle, replica, next_id, rng);
         let mut node = Node {
             cx,
             coordinator: Coordinator::new(hedging),
@@ -176,14 +169,14 @@ impl Node {
             .replica
             .load_acceptors()
             .map_err(|e| e.to_string())?;
-        if is_unclean || !has_votes {
+        if node.cx.begin_lifecycle() || !has_votes {
             node.cx.record_loss(0);
         }
         if !has_votes {
             node.cx.replica.delete_acceptor_rows();
         }
         // The only node of a cluster has nothing to compare.
-        node.cx.continue_schema_agreement();
+        node.cx.advance_lifecycle();
         node.membership.begin_bootstrap(&mut node.cx);
         node.anti_entropy.begin_handovers(&node.cx);
         node.cx.begin_regions();
@@ -274,7 +267,8 @@ impl Node {
                     self.cx.count_health_votes();
                     self.cx.compare_clocks();
                     self.handoff.forget(node);
-                    self.cx.compare_table_with(node);
+                    self.cx.request_bucket_table(node);
+                    self.cx.send_handshakes();
                     self.coordinator.on_reconnect(&mut self.cx, node);
                     self.maintenance_peer_up(node);
                 }
@@ -324,6 +318,12 @@ impl Node {
                 self.sweeper.step(&mut self.cx);
             }
             Input::Wake => {}
+            Input::Found => {
+                self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::Found))
+            }
+            Input::ForceStart => {
+                self.update_lifecycle(|node| node.cx.on_start_command(StartCommand::ForceStart))
+            }
             Input::Drain => self.coordinator.drain(&mut self.cx),
         }
         self.on_local();

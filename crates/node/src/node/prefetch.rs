@@ -134,6 +134,7 @@ impl Node {
                 prefetch::wanted(replica.rows_of(asked.vnode, keys))
             }
             MaintenanceRequest::CommitReport(_)
+            | MaintenanceRequest::Handshake(_)
             | MaintenanceRequest::Repair(_)
             | MaintenanceRequest::Root(_)
             | MaintenanceRequest::Roots(_)

@@ -17,6 +17,7 @@ use quorate_storage::Storage;
 use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::node::Node;
+use crate::permissions::VnodeState;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records;
 use crate::replica::units::{SEEK_UNITS, cost};
@@ -203,7 +204,5 @@ fn is_recovering(cx: &NodeContext, vnode: VnodeId) -> bool {
 
 /// Whether a linearizable vnode may have forgotten votes (rule L12).
 fn is_non_voting(cx: &NodeContext, vnode: VnodeId) -> bool {
-    cx.is_linearizable(vnode)
-        && !cx.replica.is_complete(vnode)
-        && (cx.replica.losses() > 0 || !cx.is_new_on(vnode, cx.config.me))
+    cx.is_linearizable(vnode) && cx.vnode_state(vnode) == VnodeState::Recovering
 }

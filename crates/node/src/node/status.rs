@@ -13,10 +13,11 @@ use quorate_protocol::{
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::Storage;
 
-use crate::api::{Input, RequestLogConfig};
+use crate::api::{Input, RequestLogConfig, StartCommand};
 use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
 use crate::node::Node;
+use crate::permissions::Permission;
 
 impl Node {
     /// The number of requests that this node coordinates or forwards right now.
@@ -67,6 +68,10 @@ impl Node {
         if self.coordinator.is_draining() {
             return Err("closing".to_owned());
         }
+        // The following checks need a layout that this node can trust.
+        if !self.cx.may(Permission::Administer) {
+            return Err(self.describe_state());
+        }
         // Check each live layout separately. Otherwise nodes that are joining would raise the
         // majority that the old layout needs.
         let region = self.cx.layouts.node(self.cx.config.me).map(|me| &me.region);
@@ -95,15 +100,28 @@ impl Node {
                 "its clock has not been compared with those of the other nodes yet".to_owned(),
             );
         }
-        if !self.cx.replica.answers_reads() {
-            let why = "it answers no reads until other nodes have confirmed that it lost no data";
-            return Err(why.to_owned());
-        }
-        if !self.cx.has_compared_tables() {
-            let why = "it has not compared its bucket table with half of the other nodes yet";
-            return Err(why.to_owned());
+        if !self.cx.may(Permission::BeReady) {
+            return Err(self.describe_state());
         }
         self.awaited.clone().map_or(Ok(()), Err)
+    }
+
+    /// The lifecycle state, its reason, and the command that ends it, if there is one.
+    #[must_use]
+    pub fn describe_state(&self) -> String {
+        let state = self.state();
+        let hint = match self.awaited_command() {
+            None => "",
+            Some(StartCommand::Found) => {
+                "; start the other nodes or, only for a new cluster, run `quorate found --config \
+                 FILE` on this machine"
+            }
+            Some(StartCommand::ForceStart) => {
+                "; start the other nodes or, if none has its original data directory, run \
+                 `quorate force-start --config FILE` on this machine"
+            }
+        };
+        format!("its state is {}: {}{hint}", state.name(), state.reason())
     }
 
     /// Why this node is unhealthy, if it is. It stays ready if the others cannot do without it.
@@ -154,7 +172,7 @@ impl Node {
         self.cx.replica.backlog_bytes() as u64
     }
 
-    /// Whether the disk has a record of the loss that [`Config::unclean`](crate::Config::unclean)
+    /// Whether the disk has a record of the loss that [`Config::loss`](crate::Config::loss)
     /// reported. From then on, the driver need not report it again.
     #[must_use]
     pub fn is_loss_recorded(&self) -> bool {
@@ -200,7 +218,7 @@ impl Node {
             bootstrap_partitions: partitions as u64,
             bootstrap_partitions_done: done as u64,
             to_drop: self.membership.cleanups().len() as u64,
-            unverified: !self.cx.replica.answers_reads(),
+            state: self.state(),
             oldest: self.cx.oldest_exchange(),
             gc_backlog_seconds: self.gc.backlog_age(&self.cx).map(|age| age.as_secs()),
             work: self.progress.report(self.cx.now),

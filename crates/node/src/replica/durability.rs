@@ -198,6 +198,11 @@ impl<W> Replica<W> {
         Ok(self.commit_unchecked(batch, DurabilityLevel::Synced))
     }
 
+    /// Like [`Replica::commit_synced`], even if the disk has failed.
+    pub(crate) fn commit_synced_unchecked(&mut self, batch: Batch) -> CommitSeq {
+        self.commit_unchecked(batch, DurabilityLevel::Synced)
+    }
+
     /// Commits a change to the data of this replica, and gives the commit its number (rule R2).
     pub(crate) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
         self.rollback.number_commit(&mut batch);

@@ -34,6 +34,7 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
+use crate::permissions::Standing;
 use crate::replica::acceptor::Acceptor;
 use crate::replica::deletion::expired_data::LatelyExpired;
 use crate::replica::deletion::expiry::Sweep;
@@ -80,6 +81,7 @@ pub(crate) struct Replica<W> {
     /// The row of residual tombstones from which trimming continues.
     trimmed: Option<Vec<u8>>,
     rollback: RollbackDetector,
+    standing: Standing,
     /// The dots of values that this replica rejected because it had seen them before. A
     /// missing-value check decides whether they were deleted or lost (rule R3). It ignores vnodes
     /// that this node no longer holds.
@@ -138,6 +140,7 @@ impl<W> Replica<W> {
             undated: BTreeMap::new(),
             trimmed: None,
             rollback,
+            standing: Standing::default(),
             awaiting_check: BTreeMap::new(),
             found_deleted: BTreeSet::new(),
             rng,
@@ -210,17 +213,14 @@ impl<W> Replica<W> {
         self.dots(id).map(VnodeDots::changes)
     }
 
-    /// Whether this replica may reply to reads that must not miss acknowledged writes (see
-    /// [`Read::strict`](quorate_protocol::Read::strict)). It may once enough other nodes have told
-    /// which of its commits they remember (see `rollback`).
-    pub(crate) fn answers_reads(&self) -> bool {
-        self.rollback.answers_reads()
+    /// The state and role of this node.
+    pub(crate) fn standing(&self) -> Standing {
+        self.standing
     }
 
-    /// Whether this node is verified: enough other nodes have told which of its commits they
-    /// remember. This can take longer than [`Replica::answers_reads`].
-    pub(crate) fn is_verified(&self) -> bool {
-        self.rollback.is_verified()
+    /// Only `context::lifecycle` calls this.
+    pub(crate) fn set_standing(&mut self, standing: Standing) {
+        self.standing = standing;
     }
 
     /// The record of a key. `None` if there is none, or if it cannot be read. Unlike

@@ -1,7 +1,7 @@
 //! Repairs on request (`quorate repair`), and the status of anti-entropy.
 
 use quorate_node::{Caller, Limits};
-use quorate_protocol::{Answer, Refusal, Repair, Repaired, Request};
+use quorate_protocol::{Answer, LifecycleState, Refusal, Repair, Repaired, Request};
 
 use crate::harness::*;
 
@@ -144,7 +144,9 @@ fn status_shows_the_last_exchange_and_pending_maintenance() {
         // Each node has exchanged each of its 8 partitions with both peers.
         assert!(node.maintenance.exchanges >= 16, "{:?}", node.maintenance);
         assert!(node.maintenance.exchange_bytes > 0 && node.maintenance.exchange_rounds >= 2);
-        assert!(!node.maintenance.unverified && node.maintenance.recovering == 0);
+        assert!(
+            node.maintenance.state == LifecycleState::Active && node.maintenance.recovering == 0
+        );
     }
     // While n2 is down, its last exchange grows old, and the tombstone cannot be purged.
     for at in [0, 1] {
@@ -166,7 +168,8 @@ fn status_shows_the_last_exchange_and_pending_maintenance() {
     // state.
     c.restart(2, 0);
     let maintenance = c.nodes[2].maintenance_status();
-    assert!(maintenance.unverified && maintenance.oldest.is_some_and(|o| o.never));
+    assert_eq!(maintenance.state, LifecycleState::Verifying);
+    assert!(maintenance.oldest.is_some_and(|o| o.never));
 }
 
 /// The driver reports a loss of state when it starts a node. It must repeat this at each start

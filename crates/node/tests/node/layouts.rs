@@ -81,7 +81,11 @@ fn a_bootstrapping_node_reports_no_lost_state() {
 fn apply_succeeds_only_after_the_layout_is_synced_and_shared() {
     let mut c = Cluster::with_room(5, 1, calm());
     let caller = c.ask(0, layout_of(2, 0..6, &[]));
-    // The disk of the proposer is slow. The other nodes are enough to choose the layout.
+    // The proposer's disk syncs its two votes, but not yet the chosen layout.
+    for _ in 0..2 {
+        c.settle_without_disk(0);
+        c.sync(0);
+    }
     c.settle_without_disk(0);
     assert_eq!(c.answer_to(caller), None);
     assert_eq!(c.versions(0), (1, None));
@@ -224,7 +228,7 @@ fn an_empty_member_does_not_start_with_a_later_layout() {
     let later = c.layout.next(nodes(6)).expect("a sound layout");
     let start = |i: usize, layout: &Layout| {
         let storage = Box::new(MemoryDisk::new().open());
-        Node::new(c.config(i, false), layout.clone(), storage, [1; 32]).map(|_| ())
+        Node::new(c.config(i), layout.clone(), storage, [1; 32]).map(|_| ())
     };
     let why = start(5, &later).expect_err("refused");
     assert_says(&why, "data directory is empty");
@@ -348,7 +352,7 @@ fn a_coordinator_two_layouts_behind_misses_nothing() {
     for (version, nodes) in [(2, [1, 2, 3, 4, 5, 6]), (3, [2, 3, 4, 5, 6, 7])] {
         let members = others.iter().copied().filter(|n| nodes.contains(n)).take(5);
         let dead: &[usize] = if version == 2 { &[behind] } else { &[] };
-        c.apply(others[0], layout_of(version, members, dead));
+        c.apply(others[2], layout_of(version, members, dead));
         c.run_for(20 * SECOND);
     }
     c.store(others[0], put(KEY, "v").with(w(2)));

@@ -1,16 +1,9 @@
 //! A node with an empty or restored directory compares bucket tables before it coordinates a key.
 
-use quorate_protocol::{BucketAction, BucketKind, Message, Refusal, ReplicaReply};
-use quorate_storage::memory::MemoryDisk;
+use quorate_node::LossCause;
+use quorate_protocol::{BucketAction, BucketKind, LifecycleState, Message, Refusal, ReplicaReply};
 
 use crate::harness::*;
-
-/// A node starts on an empty disk, without connections. It knows the time.
-fn start_empty(c: &mut Cluster, at: usize) {
-    c.roll_back(at, MemoryDisk::new());
-    c.disconnected.remove(&at);
-    c.set_clock_to(at, c.now_ms());
-}
 
 fn with_lww_bucket(regions: &[&str]) -> Cluster {
     let mut c = Cluster::at_rest_in(regions, calm());
@@ -23,18 +16,18 @@ fn with_lww_bucket(regions: &[&str]) -> Cluster {
 fn assert_refuses_writes(c: &mut Cluster, at: usize) {
     let refused = c.refused(at, put(KEY, "v").with(w(1)));
     assert_matches!(refused, Refusal::Recovering(_));
-    assert_says(&refused, "bucket table");
+    assert!(c.nodes[at].state() <= LifecycleState::Syncing);
 }
 
 fn is_table(e: &Envelope) -> bool {
-    matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_)))
+    matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_))) || is_handshake_response(e)
 }
 
 /// The put would go into generation 0 of the bucket, which no get reads.
 #[test]
 fn a_cut_off_node_with_an_empty_disk_coordinates_no_write() {
     let mut c = with_lww_bucket(&["here"; 3]);
-    start_empty(&mut c, 2);
+    c.start_empty(2);
     assert_refuses_writes(&mut c, 2);
     // The directory is not empty at the next start, but the node still knows no bucket.
     c.run_for(5 * SECOND);
@@ -52,7 +45,7 @@ fn a_cut_off_node_with_an_empty_disk_coordinates_no_write() {
 #[test]
 fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
     let mut c = with_lww_bucket(&["here"; 3]);
-    start_empty(&mut c, 2);
+    c.start_empty(2);
     c.open_links(2);
     let caller = c.ask(2, put(KEY, "v").with(w(1)));
     c.settle();
@@ -68,13 +61,13 @@ fn l1_a_node_with_an_empty_disk_does_not_answer_that_a_linearizable_key_is_missi
     let mut c = c.with_bucket(linearizable(BucketKind::Register));
     c.call_and_wait(0, put(KEY, "v")).token();
     let mut c = c.rested();
-    start_empty(&mut c, 2);
+    c.start_empty(2);
     let refused = c.refused(2, get(KEY).with(alone()));
-    assert_says(&refused, "bucket table");
+    assert_says(&refused, "no intact peer");
 
     c.link(0, 2);
     c.deliver_all(|e| !is_table(e));
-    c.lose_bucket_tables();
+    c.hold(is_table);
     c.ask(2, get(KEY).with(alone()));
     assert_eq!(c.recipients(is_forwarded), [0]);
 }
@@ -86,7 +79,7 @@ fn a_cut_off_node_with_a_restored_directory_coordinates_no_write() {
     let copy = c.disks[2].copy();
     c.create_with_kind(BucketKind::Lww);
     c.roll_back(2, copy);
-    c.restart_unclean(2);
+    c.restart_with(2, |config| config.loss = Some(LossCause::Restored));
     assert_refuses_writes(&mut c, 2);
 }
 
@@ -100,7 +93,7 @@ fn one_of_four_other_nodes_is_not_enough() {
         new,
         bucket(BUCKET, BucketAction::Create(with_kind(BucketKind::Lww))),
     );
-    start_empty(&mut c, new);
+    c.start_empty(new);
     c.disconnected.remove(&stale);
     c.link(new, stale);
     c.run_for(5 * SECOND);
@@ -113,16 +106,16 @@ fn one_of_four_other_nodes_is_not_enough() {
 #[test]
 fn an_announced_bucket_is_no_comparison_and_a_lost_table_is_requested_again() {
     let mut c = with_lww_bucket(&["here"; 3]);
-    start_empty(&mut c, 2);
+    c.start_empty(2);
     c.link(0, 2);
-    c.deliver_all(|e| !is_table(e));
-    c.lose_bucket_tables();
+    c.settle_without(is_table);
+    c.hold(is_table);
     c.store(0, put(KEY, "v").in_bucket("new"));
     let caller = c.ask(2, put(KEY, "v").with(w(1)));
     assert_eq!(c.recipients(is_forwarded), [0]);
     c.settle();
     assert!(c.is_written(caller));
-    c.run_for(2 * SECOND);
+    c.run_for(8 * SECOND);
     assert_eq!(c.nodes[2].ready(), Ok(()));
 }
 
@@ -133,7 +126,7 @@ fn in_a_cut_off_region_half_of_its_other_nodes_are_enough() {
         0,
         bucket("limited", BucketAction::Create(properties(|_| {}))),
     );
-    start_empty(&mut c, 0);
+    c.start_empty(0);
     c.link(0, 1);
     c.run_for(3 * SECOND);
     c.down(0, 1);
@@ -144,7 +137,9 @@ fn in_a_cut_off_region_half_of_its_other_nodes_are_enough() {
 fn a_new_cluster_accepts_its_first_write_with_one_node_down() {
     let mut c = Cluster::at_rest_in(&["here"; 3], calm());
     for at in 0..3 {
-        start_empty(&mut c, at);
+        c.start_empty(at);
+        c.restart_with(at, |config| config.is_founder = true);
+        c.set_clock_to(at, c.now_ms());
     }
     c.link(0, 1);
     c.settle();

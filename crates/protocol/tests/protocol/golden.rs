@@ -206,12 +206,12 @@ variants! {
     Vote: Promised Accepted Rejected;
     LayoutRequest: Tell Prepare Accept Name;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
-        PurgeTombstones Repair Roots Stream;
+        PurgeTombstones Repair Roots Stream Handshake;
     ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotPassedOn Refused
         Maintenance Layout Done Vote;
     LayoutReply: State Promised Accepted Rejected Named;
     MaintenanceReply: Known Root Roots Parts Tombstones Records DotStatuses TombstonesConfirmed
-        TombstonesPurged Repaired Stream;
+        TombstonesPurged Repaired Stream Handshake;
 }
 
 /// The variants of a message on all levels.

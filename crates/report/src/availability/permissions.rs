@@ -2,18 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, NodeStatus, SetStatus, VnodeId};
+use quorate_protocol::{ClusterStatus, LifecycleState, NodeStatus, SetStatus, VnodeId};
 use quorate_ring::NodeId;
 
 // ---- Nodes ----
 
-/// A read with `r=1` may miss writes anyway, so an unverified node serves it too.
-fn may_serve_weak_reads(_node: &NodeStatus) -> bool {
-    true
+fn may_serve_weak_reads(node: &NodeStatus) -> bool {
+    node.maintenance.state >= LifecycleState::Verifying
 }
 
 fn may_serve_quorum_reads(node: &NodeStatus) -> bool {
-    !node.maintenance.unverified
+    node.maintenance.state.serves_quorum_reads()
 }
 
 fn may_accept_writes(node: &NodeStatus) -> bool {
@@ -21,11 +20,11 @@ fn may_accept_writes(node: &NodeStatus) -> bool {
 }
 
 fn may_vote(node: &NodeStatus) -> bool {
-    !node.maintenance.unverified && !node.has_failed_disk
+    node.maintenance.state >= LifecycleState::Learner && !node.has_failed_disk
 }
 
 fn may_vote_on_layouts(node: &NodeStatus) -> bool {
-    !node.maintenance.unverified && !node.has_failed_disk
+    node.maintenance.state == LifecycleState::Active && !node.has_failed_disk
 }
 
 fn may_propose(node: &NodeStatus) -> bool {

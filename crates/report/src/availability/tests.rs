@@ -1,4 +1,4 @@
-use quorate_protocol::{LayoutChange, NodeStatus, ProposedLayout, SetStatus};
+use quorate_protocol::{LayoutChange, LifecycleState, NodeStatus, ProposedLayout, SetStatus};
 
 use super::*;
 use crate::fixtures::{first, known, nodes, status};
@@ -126,11 +126,20 @@ fn an_unverified_node_serves_no_quorum_reads_and_does_not_vote() {
     let eventual = (Cluster::eventual(&["eu"; 3]), [256, 0, 0]);
     let linearizable = (Cluster::linearizable(&["eu"; 3]), [256; 3]);
     for (mut c, failing) in [eventual, linearizable] {
-        c.node(1).maintenance.unverified = true;
-        c.node(2).maintenance.unverified = true;
+        c.node(1).maintenance.state = LifecycleState::Verifying;
+        c.node(2).maintenance.state = LifecycleState::Verifying;
         assert_eq!(c.failing(), failing);
         assert!(!c.availability().can_change_layout);
     }
+}
+
+#[test]
+fn learners_serve_requests_but_cannot_change_the_layout() {
+    let mut c = Cluster::linearizable(&["eu"; 3]);
+    c.node(1).maintenance.state = LifecycleState::Learner;
+    c.node(2).maintenance.state = LifecycleState::Learner;
+    assert_eq!(c.failing(), [0; 3]);
+    assert!(!c.availability().can_change_layout);
 }
 
 #[test]

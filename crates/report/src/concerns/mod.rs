@@ -10,8 +10,8 @@ pub(crate) mod redis;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
-    CLOCK_OFF_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, NonMember,
-    RegionLink, span_text,
+    CLOCK_OFF_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, LifecycleState,
+    NonMember, RegionLink, span_text,
 };
 
 use crate::machines::Machines;
@@ -217,12 +217,12 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
             maintenance.recovering
         ));
     }
-    // The node knows this soon after its start, unless it reaches too few other nodes.
-    if maintenance.unverified && reported.uptime_s > UNVERIFIED_S_MAX {
+    // A node is active soon after its start, unless it reaches too few other nodes.
+    if maintenance.state != LifecycleState::Active && reported.uptime_s > UNVERIFIED_S_MAX {
         concerns.push(format!(
-            "{name} has not heard from enough other nodes, so it does not know whether it lost \
-             state while it was down. It answers no reads that need more than one replica until \
-             then: start the nodes that are down, or check its network.",
+            "{name} is in the state {}: {}. Start the nodes that are down, or check its network.",
+            maintenance.state.name(),
+            maintenance.state.reason()
         ));
     }
     if maintenance.corrupt_keys > 0 {

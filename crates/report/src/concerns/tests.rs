@@ -346,12 +346,12 @@ fn lost_state_and_corruption_are_concerns() {
     one(&concerns, &["node-2", "3 corrupt records", "disk"]);
     let unverified = |uptime_s| {
         concerns_of(|status| {
-            status.nodes[2].maintenance.unverified = true;
+            status.nodes[2].maintenance.state = quorate_protocol::LifecycleState::Verifying;
             status.nodes[2].uptime_s = uptime_s;
         })
     };
     assert_eq!(unverified(2), Vec::<String>::new());
-    one(&unverified(60), &["node-3 has not heard"]);
+    one(&unverified(60), &["node-3 is in the state verifying"]);
 }
 
 #[test]

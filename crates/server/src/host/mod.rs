@@ -6,3 +6,4 @@ pub(crate) mod machine;
 pub(crate) mod neighbours;
 pub(crate) mod open_files;
 pub(crate) mod permissions;
+pub(crate) mod start_marker;

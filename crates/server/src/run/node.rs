@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_causal::ContextKey;
 use quorate_gossip::Gossip;
-use quorate_node::{BucketDefaults, Config, Limits, Node, newest_level};
+use quorate_node::{BucketDefaults, Config, Limits, LossCause, Node, newest_level};
 use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
 use quorate_rocks::{Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, Tuning};
@@ -25,7 +25,7 @@ use super::backend::{LocalNode, Readiness};
 use super::backups::{self, BackupReport};
 use super::data_dir::opening::{log_loss, open_storage};
 use super::data_dir::reopening::{self, ReopenBackoff};
-use super::data_dir::shutdown_marker::{LossCause, ShutdownMarker};
+use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::driver::{Driver, DriverConfig};
 use super::event::{Event, Events};
 use super::frontends::{self, Listeners};
@@ -39,6 +39,7 @@ use crate::config::{Checked, NodeConfig};
 use crate::host::addresses::bindable;
 use crate::host::machine;
 use crate::host::open_files::{self, OpenFiles};
+use crate::host::start_marker::StartMarker;
 use crate::levels::levels;
 use crate::observe::metrics::{FrontendStats, Metrics};
 use crate::observe::telemetry;
@@ -327,12 +328,12 @@ fn run_once(
         .build()
         .map_err(|error| internal(&error))?;
     let (storage, marker, first) = open_storage(checked, events, queue)?;
-    let unclean = log_loss(checked, &marker);
+    log_loss(checked, &marker);
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
     let counters = storage.counters();
     let node = Node::new(
-        core_config(checked, unclean),
+        core_config(checked, marker.loss_cause()),
         first,
         Box::new(storage),
         seed,
@@ -373,7 +374,7 @@ fn run_once(
     })
 }
 
-fn core_config(checked: &Checked, unclean: bool) -> Config {
+fn core_config(checked: &Checked, loss: Option<LossCause>) -> Config {
     let Checked { config, sizes, .. } = checked;
     let responses = config.frontends.limits.response_memory_max();
     let usual = Limits::default();
@@ -409,7 +410,8 @@ fn core_config(checked: &Checked, unclean: bool) -> Config {
             ..usual
         },
         maintenance: true,
-        unclean,
+        is_founder: StartMarker::read(&config.data_dir) == Some(StartMarker::Init),
+        loss,
     }
 }
 
@@ -662,6 +664,7 @@ async fn serve(
         network: config.network,
         endpoint: endpoint.clone(),
         queued_bytes_max: 2 * (tuning.max_queued + tuning.connection_window),
+        data_dir: config.data_dir.clone(),
         marker,
         failed: Some(failed),
         certificates,

@@ -9,7 +9,7 @@
 //!   DIR/ca/nodes/          descriptions of all nodes, so that no id is assigned twice
 //!   DIR/node-1.toml        the first node's configuration, which refers to these files:
 //!   DIR/node-1/ca.pem, layout.json, node.json, node.key, node.pem, secret
-//!   DIR/node-1/data/       created by the node at its first start
+//!   DIR/node-1/data/       its data; `init` creates it with a founding marker
 //!   DIR/client.toml, client/ca.pem, client.pem, client.key
 //! ```
 //!
@@ -95,7 +95,7 @@ pub struct NodeFiles {
     pub config: PathBuf,
     /// The file that describes the node.
     pub node: PathBuf,
-    /// The node's data directory, which does not exist yet.
+    /// The node's data directory, which holds no data yet.
     pub data_dir: PathBuf,
     /// The node's QUIC address, `host:port`.
     pub quic: String,

@@ -18,6 +18,7 @@ use super::files::{
     ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, io_error, move_into, staging_in,
     write, write_client, write_json,
 };
+use crate::host::start_marker::StartMarker;
 use crate::levels::levels;
 
 /// The cluster to create.
@@ -128,7 +129,15 @@ fn create(
     write(&ca.join("secret"), &files.secret, 0o600)?;
     for (config, nodes) in &configs {
         files.write_nodes(staged, config, nodes, valid)?;
-        nodes.iter().try_for_each(|node| record(&ca, node))?;
+        for node in nodes {
+            record(&ca, node)?;
+            // A configuration in /etc has its data in /var/lib, which belongs to another user.
+            if !dir.starts_with("/etc") {
+                let data_dir = NodeFiles::new(staged, config, node).data_dir;
+                let marked = StartMarker::Init.write(&data_dir);
+                marked.map_err(io_error("create", &data_dir))?;
+            }
+        }
     }
     write_client(staged, &files.authority, OPERATOR, VALIDITY, &files.layout)?;
     write_json(&staged.join("layout.json"), &files.layout)?;

@@ -239,7 +239,7 @@ impl World {
             Accident::LoseUnsyncedData => {
                 if self.running_epoch(victim).is_some() && self.may_lose(victim) {
                     self.crash(victim, true);
-                    self.slots[victim].unclean = true;
+                    self.slots[victim].loss = Some(LossCause::Unsynced);
                     self.record_loss(victim);
                     self.plan(while_us, Happening::Start(victim));
                 }
@@ -303,8 +303,8 @@ impl World {
         self.losses.push(Loss { at, key: None });
     }
 
-    /// Replaces a node's disk by an empty one, so that the node also loses its bucket table. An
-    /// operator reports the loss. Returns whether the disk was replaced. The profile `lifecycle`
+    /// Replaces a node's disk by an empty one, so that the node also loses its bucket table.
+    /// Returns whether the disk was replaced. The profile `lifecycle`
     /// wipes disks in clusters whose layout changes.
     fn empty_disk(&mut self, victim: usize) -> bool {
         let is_fixed = !self.profile.changes && self.profile.focus.is_none();
@@ -313,7 +313,7 @@ impl World {
         }
         self.crash(victim, true);
         let slot = &mut self.slots[victim];
-        (slot.disk, slot.copy, slot.unclean) = (MemoryDisk::new(), None, true);
+        (slot.disk, slot.copy, slot.is_replaced) = (MemoryDisk::new(), None, true);
         self.record_loss(victim);
         true
     }
@@ -362,6 +362,7 @@ impl World {
         }
         self.crash(victim, true);
         self.slots[victim].disk = copy;
+        self.slots[victim].is_replaced = true;
         self.record_loss(victim);
         let delay = self.rng.random_range(10_000..ACCIDENT_US_MAX);
         self.plan(delay, Happening::Start(victim));

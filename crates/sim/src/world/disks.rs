@@ -120,7 +120,7 @@ impl World {
     /// Opens a node on a copy of a disk, to inspect its contents.
     pub(super) fn peek(&self, i: usize, disk: &MemoryDisk) -> Node {
         let config = Config {
-            unclean: false,
+            loss: None,
             ..self.config(i)
         };
         let disk = disk.copy();

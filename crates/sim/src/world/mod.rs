@@ -30,8 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::{ContextKey, Dot, DotSet, Expiry, Record};
 use quorate_node::{
-    BucketDefaults, Caller, Config, Event, HostStats, Input, LEVELS, Levels, Limits, Node, Output,
-    Overwrite, RequestLogConfig, Time, newest_level,
+    BucketDefaults, Caller, Config, Event, HostStats, Input, LEVELS, Levels, Limits, LossCause,
+    Node, Output, Overwrite, RequestLogConfig, Time, newest_level,
 };
 use quorate_notify::Backlogs;
 use quorate_protocol::{
@@ -204,8 +204,10 @@ struct Slot {
     seed: [u8; 32],
     /// An older copy of its disk, and when it was taken.
     copy: Option<(u64, MemoryDisk)>,
-    /// Whether the next start reports a power loss that destroyed unsynced data.
-    unclean: bool,
+    /// The loss that the next start reports.
+    loss: Option<LossCause>,
+    /// Whether its disk is no longer the one with which it first started.
+    is_replaced: bool,
 }
 
 /// A run in progress.
@@ -527,7 +529,8 @@ impl World {
                 jump_ms: 0,
                 seed,
                 copy: None,
-                unclean: false,
+                loss: None,
+                is_replaced: false,
             });
             world.start(i);
         }

@@ -5,7 +5,7 @@ use quorate_causal::Sibling;
 use quorate_crdt::{header_of, sole_value};
 use quorate_protocol::{
     Action, BucketAction, BucketKind, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge,
-    PropertyChanges,
+    PropertyChanges, Voter,
 };
 use quorate_ring::ReplicaSet;
 use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _};
@@ -385,7 +385,7 @@ impl World {
                 let LayoutRequest::Accept(ballot, _) = **asked else {
                     return None;
                 };
-                let accepted = LayoutReply::Accepted(ballot);
+                let accepted = LayoutReply::Accepted(ballot, Voter::Recovered);
                 Some(ReplicaReply::Layout(Box::new(accepted)))
             }
             (_, ReplicaRequest::Maintenance(asked)) => {
@@ -512,6 +512,13 @@ impl World {
             }
             (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
                 *reply = ReplicaReply::Record(record.clone());
+            }
+            (Mutant::CountUnrecoveredVotes, ReplicaReply::Layout(reply)) => {
+                if let LayoutReply::Promised(.., voter) | LayoutReply::Accepted(_, voter) =
+                    &mut **reply
+                {
+                    *voter = Voter::Recovered;
+                }
             }
             (_, ReplicaReply::Maintenance(reply)) => self.mutate_maintenance(mutant, to, reply),
             _ => {}

@@ -39,10 +39,11 @@ impl World {
         nodes
     }
 
-    /// Whether the next start of a node is the very first start of a node of layout 1. Only that
-    /// start founds the cluster. A wiped founder has started before.
+    /// Whether a node has the directory that `quorate init` created.
     fn is_founder(&self, i: usize) -> bool {
-        self.slots[i].epoch == 0 && self.first_layout.node(NodeId(i as u64)).is_some()
+        let is_original =
+            !self.slots[i].is_replaced || self.profile.mutant == Some(Mutant::FoundAgain);
+        is_original && self.first_layout.node(NodeId(i as u64)).is_some()
     }
 
     /// The layout in the configuration files of a node.
@@ -85,12 +86,12 @@ impl World {
         });
         self.end_failing_reads(i, reads_fail);
         self.check_stored_sums(i, &node);
-        if self.is_founder(i) {
+        if self.is_founder(i) && self.slots[i].epoch == 0 {
             self.count("founder started");
         }
         let slot = &mut self.slots[i];
         slot.node = Some(node);
-        slot.unclean = false;
+        slot.loss = None;
         slot.epoch += 1;
         slot.backlogs = notify::new_backlogs(i, slot.epoch);
         slot.syncing = false;
@@ -172,7 +173,8 @@ impl World {
                 ..Limits::default()
             },
             maintenance: true,
-            unclean: self.slots[i].unclean,
+            is_founder: self.is_founder(i),
+            loss: self.slots[i].loss,
         };
         if self.profile.default_limits {
             config.limits = Limits::default();

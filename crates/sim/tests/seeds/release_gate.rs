@@ -47,6 +47,8 @@ test_mutants! {
     BootstrapNothing
     WriteNewAlone
     AcceptAnyLayout
+    FoundAgain
+    CountUnrecoveredVotes
     ForgetSessions
     OverwriteCorrupt
     TrustOwnClock

@@ -19,6 +19,7 @@ use crate::coordinator::consensus::term::Term;
 use crate::coordinator::write::begin::{check_room_and_clock, vnode_write};
 use crate::coordinator::write::plan::{Writing, decode_operations, purpose_of};
 use crate::coordinator::write::state::WriteState;
+use crate::permissions::Permission;
 use crate::replica::session::Session;
 use crate::replica::units::{BatchSize, value_bytes};
 
@@ -132,7 +133,8 @@ impl Batch<'_> {
             self.has_changed_key = true;
             changed.clone()
         } else {
-            cx.replica.check_ready_for(vnode, bucket, &key, true)?;
+            cx.replica
+                .check_key(Permission::ServeQuorumReads, vnode, bucket, &key)?;
             cx.replica.load_record(vnode, bucket, &key)?
         };
         self.read_bytes += value_bytes(&view);

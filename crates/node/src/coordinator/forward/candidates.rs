@@ -7,9 +7,11 @@ use crate::cluster::clocks::ClockState;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
+use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::locality::Locality;
 use crate::coordinator::write::plan::Exclusive;
+use crate::permissions::Permission;
 
 /// The properties of a request that restrict the choice of its coordinator.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +49,7 @@ pub(crate) fn candidates(
         .replicas(cx, target)
         .map(|replica| replica.node);
     let is_replica = replicas.clone().any(|node| node == me);
-    let awaits_schema = cx.check_schema_for(target.id).is_err();
+    let awaits_schema = !cx.may(permission_to_coordinate(target.id));
     if let Some(exclusive) = routing.exclusive {
         // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
         // that add data. With a wrong clock, it refuses all writes that store the time.
@@ -69,7 +71,7 @@ pub(crate) fn candidates(
     let refuses =
         awaits_schema || (request.is_write() && cx.replica.check_room_in(target.id).is_err());
     let returns_body = request.options().is_some_and(|options| options.return_body);
-    let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
+    let lacks_values = returns_body && !cx.replica.may(Permission::ServeQuorumReads, target.vnode);
     let is_better = |node: NodeId| {
         let lags = request.is_write() && cx.lags_behind(node);
         (lags || cx.health.avoids(me)) && cx.is_up(node) && !cx.health.avoids(node)

@@ -21,6 +21,7 @@ use crate::coordinator::list::state::{
 };
 use crate::coordinator::terms::Terms;
 use crate::coordinator::{Accepted, Coordinator, RequestKind, Timer, accept};
+use crate::permissions::Permission;
 use crate::replica::decode;
 use crate::replica::read::scan;
 use crate::replica::read::scan::{KeyRange, ScanJob};
@@ -377,7 +378,6 @@ impl Coordinator {
 
     /// Checks a scan, and returns the job for it.
     fn scan_job(&mut self, cx: &mut NodeContext, scan: &Scan) -> Result<ScanJob, Refusal> {
-        cx.check_knows_use_of(scan.bucket)?;
         let stale = if scan.superseded {
             cx.buckets.reject_dropped(scan.bucket, scan.set)
         } else {
@@ -405,7 +405,7 @@ impl Coordinator {
             // Keys that are marked as corrupt do not matter in the first scan. If `r` is above 1,
             // other replicas are asked too. If they disagree, the second scan refuses such keys.
             // With `r=1`, a listing may miss keys anyway.
-            cx.replica.check_ready(vnode, scan.strict)?;
+            cx.replica.check(Permission::to_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {
                 cx.replica.check_range(vnode, scan)?;
             }

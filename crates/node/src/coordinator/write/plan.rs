@@ -16,6 +16,7 @@ use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
 use crate::coordinator::waiting::tries_header;
 use crate::coordinator::{Accepted, Coordinator};
+use crate::permissions::Permission;
 use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
 use crate::replica::write::extensions::ExpiryRead;
@@ -194,7 +195,8 @@ impl PlannedKey {
             ),
         };
         let needs_value = condition.is_some() || write.needs_value(false) || deletes_all;
-        let has_own_copy = cx.is_replica(target.vnode) && cx.replica.is_readable(target.vnode);
+        let has_own_copy = cx.is_replica(target.vnode)
+            && cx.replica.may(Permission::ServeQuorumReads, target.vnode);
         let must_read = condition_reads
             || write.needs_read()
             || (depends_on_value && is_behind)

@@ -8,6 +8,7 @@ use quorate_causal::Digest;
 use quorate_protocol::{Read, Refusal, ReplicaReply, VnodeId};
 use quorate_storage::Row;
 
+use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::rows::prefetch::{self, Keys};
 use crate::replica::rows::{KeyRef, records, residual};
@@ -29,8 +30,8 @@ impl<W> Replica<W> {
     /// The reply to a read, whether or not the record is on disk yet. It includes expired values,
     /// because another replica may know a later expiry time.
     fn read_reply(&mut self, read: &Read) -> ReplicaReply {
-        if let Err(refusal) = self.check_ready_for(read.vnode, read.bucket, &read.key, read.strict)
-        {
+        let permission = Permission::to_read(read.strict);
+        if let Err(refusal) = self.check_key(permission, read.vnode, read.bucket, &read.key) {
             return ReplicaReply::Refused(refusal);
         }
         let digest_only = read.digest_only && read.known_dots.is_empty();

@@ -14,6 +14,7 @@ use quorate_protocol::{
 };
 use quorate_storage::{Batch, DurabilityLevel};
 
+use crate::permissions::{Permission, VnodeState};
 use crate::replica::Replica;
 use crate::replica::rows::records::Shape;
 use crate::replica::rows::{KeyAt, KeyRef, encoded, meta, unreadable};
@@ -29,16 +30,35 @@ const AWAITING_CHECK_MAX: usize = 1024;
 const FOUND_DELETED_MAX: usize = 16 * 1024;
 
 impl<W> Replica<W> {
-    /// Refuses if this replica may lack a value of the key that it has acknowledged. For `strict`,
-    /// see [`Replica::check_ready`].
-    pub(crate) fn check_ready_for(
+    /// The state of a vnode. It is never `Bootstrapping`, because that depends on the layouts. The
+    /// difference matters only for Paxos votes.
+    fn state_of(&self, vnode: VnodeId) -> VnodeState {
+        if self.is_complete(vnode) {
+            VnodeState::Complete
+        } else {
+            VnodeState::Recovering
+        }
+    }
+
+    /// Whether a vnode has a permission.
+    pub(crate) fn may(&self, permission: Permission, vnode: VnodeId) -> bool {
+        self.standing.allows_for(permission, self.state_of(vnode))
+    }
+
+    /// Like [`Replica::may`], with the reason of a denial.
+    pub(crate) fn check(&self, permission: Permission, vnode: VnodeId) -> Result<(), Refusal> {
+        self.standing.check_for(permission, self.state_of(vnode))
+    }
+
+    /// Like [`Replica::check`], but also rejects a key whose record is corrupt.
+    pub(crate) fn check_key(
         &mut self,
+        permission: Permission,
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
-        strict: bool,
     ) -> Result<(), Refusal> {
-        self.check_ready(vnode, strict)?;
+        self.check(permission, vnode)?;
         if self.is_corrupt(vnode, bucket, key)? {
             Err(Refusal::Corrupt("it is being repaired".to_owned()))
         } else {
@@ -46,30 +66,11 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Refuses if this replica may lack data that it has acknowledged. This function ignores
-    /// corrupt records. Set `strict` for a read that must not miss acknowledged writes (see
-    /// [`Read::strict`]). Then [`Replica::answers_reads`] must be true as well.
-    pub(crate) fn check_ready(&mut self, vnode: VnodeId, strict: bool) -> Result<(), Refusal> {
-        let why = if !self.is_complete(vnode) {
-            "it has lost state or is new, and is copying data from the others"
-        } else if strict && !self.answers_reads() {
-            UNVERIFIED
-        } else {
-            return Ok(());
-        };
-        Err(Refusal::Recovering(why.to_owned()))
-    }
-
-    /// Whether the vnode is intact: it has all its data, and this node is verified. Only then may a
-    /// missing value mean that it was deleted.
+    /// Whether a missing value of the vnode may mean that it was deleted. This loads the vnode's
+    /// clock first, because it may be corrupt.
     pub(crate) fn is_intact(&mut self, vnode: VnodeId) -> Result<bool, Refusal> {
         self.vnode(vnode)?;
-        Ok(self.is_verified() && self.is_complete(vnode))
-    }
-
-    /// Whether the records of the vnode count for a quorum read.
-    pub(crate) fn is_readable(&self, vnode: VnodeId) -> bool {
-        self.is_complete(vnode) && self.answers_reads()
+        Ok(self.may(Permission::ConfirmDeletes, vnode))
     }
 
     /// Whether the vnode has all the data that it should have (see `context::completeness`), and
@@ -163,12 +164,7 @@ impl<W> Replica<W> {
         &mut self,
         asked: &DotStatusRequest,
     ) -> Result<DotStatuses, Refusal> {
-        // Do not vote before this node is verified. It would have to vote like a replica that has
-        // lost state, and the values of such a replica count less. So the others might delete a
-        // value that only this replica has.
-        if !self.is_verified() {
-            return Err(Refusal::Recovering(UNVERIFIED.to_owned()));
-        }
+        self.check(Permission::VoteOnMissingValues, asked.vnode)?;
         let intact = self.is_intact(asked.vnode)?;
         let is_corrupt = self.is_corrupt(asked.vnode, asked.bucket, &asked.key)?;
         if is_corrupt {
@@ -448,5 +444,3 @@ impl<W> Replica<W> {
         self.loss_at.is_none_or(|seq| self.is_synced(seq))
     }
 }
-
-const UNVERIFIED: &str = "it was just started, and does not know yet whether it has lost state";

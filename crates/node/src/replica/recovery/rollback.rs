@@ -23,7 +23,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::{CommitReport, Refusal};
+use quorate_protocol::{CommitReport, LifecycleState, Refusal};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
 use rand::RngCore;
@@ -69,11 +69,9 @@ pub(crate) struct RollbackDetector {
     verifiers: Option<Verifiers>,
     /// The nodes that have told what they remember.
     heard: BTreeSet<NodeId>,
-    /// Whether enough nodes have answered. This never becomes false again, because nodes that
-    /// join later know nothing about the time before.
-    is_verified: bool,
-    /// Whether enough nodes have answered for this node to answer reads.
-    answers_reads: bool,
+    /// See [`RollbackDetector::state`]. It never falls, because nodes that join later know nothing
+    /// about the time before.
+    state: LifecycleState,
     peer_commits: SmallMap<NodeId, PeerCommits>,
     /// The nodes whose latest reports are not committed yet.
     unstored: BTreeSet<NodeId>,
@@ -96,8 +94,7 @@ impl RollbackDetector {
             losses,
             verifiers: None,
             heard: BTreeSet::new(),
-            is_verified: true,
-            answers_reads: true,
+            state: LifecycleState::Active,
             peer_commits,
             unstored: BTreeSet::new(),
             store_at: None,
@@ -207,8 +204,7 @@ impl RollbackDetector {
     /// Sets the nodes that are asked what they remember of this node.
     pub(crate) fn set_verifiers(&mut self, verifiers: Verifiers) {
         if self.verifiers.is_none() {
-            self.is_verified = false;
-            self.answers_reads = false;
+            self.state = LifecycleState::Verifying;
         }
         self.verifiers = Some(verifiers);
         self.verify(true);
@@ -217,11 +213,13 @@ impl RollbackDetector {
     /// With `awaits_all`, half of the witnesses are not enough. The fastest witnesses may
     /// have missed reports.
     fn verify(&mut self, awaits_all: bool) {
-        if let Some(all) = self.verifiers.as_ref().filter(|_| !self.is_verified) {
-            self.is_verified = (!awaits_all || all.witnesses.is_subset(&self.heard))
-                && self.is_half_heard(&all.witnesses)
-                && self.is_half_heard(&all.members);
-            self.answers_reads |= self.is_verified;
+        if self.state != LifecycleState::Active
+            && let Some(all) = &self.verifiers
+            && (!awaits_all || all.witnesses.is_subset(&self.heard))
+            && self.is_half_heard(&all.witnesses)
+            && self.is_half_heard(&all.members)
+        {
+            self.state = LifecycleState::Active;
         }
     }
 
@@ -232,12 +230,19 @@ impl RollbackDetector {
     /// reach.
     pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
         self.verify(false);
-        if let Some(all) = self.verifiers.as_ref().filter(|_| !self.answers_reads) {
+        if let Some(all) = self
+            .verifiers
+            .as_ref()
+            .filter(|_| self.state == LifecycleState::Verifying)
+        {
             let (members, witnesses) = (&all.members & &all.near, &all.witnesses & &all.near);
-            self.answers_reads = !members.is_empty()
+            if !members.is_empty()
                 && (&all.members & reachable).is_subset(&self.heard)
                 && self.is_half_heard(&members)
-                && self.is_half_heard(&witnesses);
+                && self.is_half_heard(&witnesses)
+            {
+                self.state = LifecycleState::Isolated;
+            }
         }
     }
 
@@ -245,14 +250,9 @@ impl RollbackDetector {
         these.intersection(&self.heard).count() >= these.len().div_ceil(2)
     }
 
-    /// Whether enough nodes have told what they remember, or no node is asked.
-    pub(crate) fn is_verified(&self) -> bool {
-        self.is_verified
-    }
-
-    /// Whether this node may answer reads that must not miss acknowledged writes.
-    pub(crate) fn answers_reads(&self) -> bool {
-        self.answers_reads
+    /// The highest node state that rollback detection allows: `Verifying`, `Isolated` or `Active`.
+    pub(crate) fn state(&self) -> LifecycleState {
+        self.state
     }
 }
 
@@ -260,6 +260,11 @@ impl<W> Replica<W> {
     /// See [`RollbackDetector::commit_report`].
     pub(crate) fn commit_report(&self) -> CommitReport {
         self.rollback.commit_report()
+    }
+
+    /// See [`RollbackDetector::state`].
+    pub(crate) fn verified_state(&self) -> LifecycleState {
+        self.rollback.state()
     }
 
     /// See [`RollbackDetector::known_of`].
@@ -376,8 +381,7 @@ mod tests {
             }
             let in_reach = in_reach.iter().copied().map(NodeId).collect();
             rollback.verify_without_the_rest(&in_reach);
-            assert!(rollback.answers_reads() || !rollback.is_verified());
-            rollback.answers_reads()
+            rollback.state().serves_quorum_reads()
         };
         assert!(!answers_by(&[], &[2, 3], &[]));
         assert!(answers_by(&[2], &[2, 3], &[2]));
@@ -405,15 +409,15 @@ mod tests {
         };
         let (mut storage, mut rollback) = open(&disk, 1);
         rollback.set_verifiers(verifiers(&[], &[2, 3]));
-        assert!(!rollback.is_verified());
+        assert_eq!(rollback.state(), LifecycleState::Verifying);
         for _ in 0..5 {
             write(&mut storage, &disk, &mut rollback);
         }
         assert!(!told(&mut rollback, &mut Batch::new()));
-        assert!(rollback.is_verified());
+        assert_eq!(rollback.state(), LifecycleState::Active);
         // Nodes that join do not make it unverified again.
         rollback.set_verifiers(verifiers(&[], &[2, 3, 4, 5, 6, 7, 8]));
-        assert!(rollback.is_verified());
+        assert_eq!(rollback.state(), LifecycleState::Active);
         let copy = disk.copy();
         for _ in 0..5 {
             write(&mut storage, &disk, &mut rollback);

@@ -157,9 +157,16 @@ pub(super) const COMMITS: &[u8] = b"commits";
 /// The row that stores how often this node has found that it had lost state.
 pub(super) const LOSSES: &[u8] = b"losses";
 
-/// The row that says that this node has compared its bucket table with those of other nodes. It
-/// holds the number of [`LOSSES`] at that time.
-pub(super) const TABLE_COMPARED: &[u8] = b"table-compared";
+/// The row with the durable part of this node's lifecycle state.
+pub(super) const LIFECYCLE: &[u8] = b"lifecycle";
+
+/// The prefix of the rows that hold the id of the first data directory of each other node.
+pub(super) const DIRECTORY: &[u8] = b"directory/";
+
+/// The key of the row for one node.
+pub(super) fn directory(node: NodeId) -> Vec<u8> {
+    [DIRECTORY, &node.0.to_be_bytes()].concat()
+}
 
 /// The prefix of the rows that name the vnodes that may lack data.
 pub(super) const INCOMPLETE: &[u8] = b"incomplete/";

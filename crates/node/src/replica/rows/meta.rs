@@ -125,16 +125,93 @@ pub(crate) fn delete_bucket_purge(before: BucketId, batch: &mut Batch) {
     batch.delete(Family::Meta, keys::bucket_purge(before));
 }
 
-/// How often this node had lost state when it last compared its bucket table with those of other
-/// nodes. `None` if it never has. A malformed row only calls for a new comparison.
-pub(crate) fn table_compared(storage: &dyn Storage) -> Result<Option<u64>, StorageError> {
-    let row = storage.get(Family::Meta, keys::TABLE_COMPARED)?;
-    let losses = row.and_then(|row| row[..].try_into().ok());
-    Ok(losses.map(u64::from_be_bytes))
+// ---- Lifecycle ----
+
+/// Where the layouts and the bucket table of a data directory come from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Origin {
+    /// The directory started empty, and has not learned them yet.
+    Empty,
+    /// The directory was restored from a copy, and has not learned them again.
+    Restored,
+    /// The node is a founder, has learned them from intact peers, or was forced to start.
+    Intact,
+    /// Like `Intact`, and `quorate found` has made this node the only founder so far.
+    FirstFounder,
 }
 
-pub(crate) fn put_table_compared(losses: u64, batch: &mut Batch) {
-    put_number(keys::TABLE_COMPARED, losses, batch);
+/// The durable part of a node's lifecycle state. The two optional fields hold the node's number of
+/// losses at the time, so each further loss invalidates them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LifecycleRow {
+    /// The random id of the data directory.
+    pub(crate) directory: u64,
+    pub(crate) origin: Origin,
+    /// When the node last learned the layouts and the bucket table.
+    pub(crate) synced_after_losses: Option<u64>,
+    /// When the node last recovered its votes.
+    pub(crate) recovered_after_losses: Option<u64>,
+    /// The newest layout version under which the node may have cast a vote that it forgot.
+    pub(crate) amnesia_up_to: u64,
+}
+
+/// The lifecycle row. `None` at the first start.
+pub(crate) fn lifecycle(storage: &dyn Storage) -> Result<Option<LifecycleRow>, StorageError> {
+    let decode = |row: &[u8]| {
+        let numbers = Vec::from_iter(row.as_chunks().0.iter().map(|n| u64::from_be_bytes(*n)));
+        let &[directory, origin, synced, recovered, amnesia_up_to] = numbers.first_chunk::<5>()?;
+        let origins = [
+            Origin::Empty,
+            Origin::Restored,
+            Origin::Intact,
+            Origin::FirstFounder,
+        ];
+        Some(LifecycleRow {
+            directory,
+            origin: origins.into_iter().find(|known| *known as u64 == origin)?,
+            synced_after_losses: synced.checked_sub(1),
+            recovered_after_losses: recovered.checked_sub(1),
+            amnesia_up_to,
+        })
+    };
+    let row = storage.get(Family::Meta, keys::LIFECYCLE)?;
+    let invalid = || malformed(Family::Meta, keys::LIFECYCLE, "not a valid lifecycle row");
+    row.map(|row| decode(&row).ok_or_else(invalid)).transpose()
+}
+
+pub(crate) fn put_lifecycle(row: &LifecycleRow, batch: &mut Batch) {
+    let optional = |losses: Option<u64>| losses.map_or(0, |losses| losses + 1);
+    let numbers = [
+        row.directory,
+        row.origin as u64,
+        optional(row.synced_after_losses),
+        optional(row.recovered_after_losses),
+        row.amnesia_up_to,
+    ];
+    batch.put(
+        Family::Meta,
+        keys::LIFECYCLE,
+        numbers.map(u64::to_be_bytes).concat(),
+    );
+}
+
+/// The id of the first data directory that another node has reported.
+pub(crate) fn first_directory(
+    storage: &dyn Storage,
+    node: NodeId,
+) -> Result<Option<u64>, StorageError> {
+    let row = storage.get(Family::Meta, &keys::directory(node))?;
+    Ok(row
+        .and_then(|row| row[..].try_into().ok())
+        .map(u64::from_be_bytes))
+}
+
+pub(crate) fn put_first_directory(node: NodeId, directory: u64, batch: &mut Batch) {
+    batch.put(
+        Family::Meta,
+        keys::directory(node),
+        directory.to_be_bytes().to_vec(),
+    );
 }
 
 // ---- Wall clocks ----

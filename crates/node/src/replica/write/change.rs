@@ -13,6 +13,7 @@ use quorate_crdt::{Action, Budget, CausalContext, Change, Limits, Reply, Rules, 
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
+use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::rows::{KeyRef, corrupt};
@@ -220,11 +221,12 @@ impl<W> Replica<W> {
         let now_ms = self.wall_clock.now_ms;
         let (no_record, no_dots) = (Record::new(), DotSet::new());
         let read = plan.read.as_ref().unwrap_or(&no_record);
-        let confirmed = if role == Role::Replica && !self.is_readable(write.vnode) {
-            self.confirmed_for_write(write.vnode, plan, record)?
-        } else {
-            Cow::Borrowed(record)
-        };
+        let confirmed =
+            if role == Role::Replica && !self.may(Permission::ServeQuorumReads, write.vnode) {
+                self.confirmed_for_write(write.vnode, plan, record)?
+            } else {
+                Cow::Borrowed(record)
+            };
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.builds_on_read(&plan.write.action) {

@@ -11,6 +11,7 @@ use quorate_causal::{DotSet, Record, Sibling};
 use quorate_crdt::{Action, Change, Operation};
 use quorate_protocol::{Refusal, VnodeId};
 
+use crate::permissions::Permission;
 use crate::replica::Replica;
 use crate::replica::write::Written;
 use crate::replica::write::change::KeyPlan;
@@ -67,7 +68,7 @@ impl<W> Replica<W> {
         change: Change,
         own: Record,
     ) -> Written {
-        if self.is_readable(vnode) {
+        if self.may(Permission::ServeQuorumReads, vnode) {
             return Written::new(plan, change, own);
         }
         let Some(read) = &plan.read else {

@@ -1,7 +1,7 @@
 //! What happens to disks: syncs, corruption, lack of space, cold rows, and restarts of their nodes.
 
 use bytes::Bytes;
-use quorate_node::{HostStats, Input};
+use quorate_node::{Config, HostStats, Input, LossCause};
 use quorate_storage::memory::{Access, MemoryDisk};
 use quorate_storage::{CommitEvent, Family};
 
@@ -96,9 +96,24 @@ impl Cluster {
     /// Like [`Cluster::restart`]. The node is also told that it may have lost acknowledged commits.
     pub(crate) fn restart_unclean(&mut self, at: usize) {
         self.note(format!("n{at} loses power, and starts again after a loss"));
+        self.restart_with(at, |config| config.loss = Some(LossCause::Unsynced));
+    }
+
+    /// A node loses power, and restarts without connections and with a changed configuration.
+    pub(crate) fn restart_with(&mut self, at: usize, change: impl FnOnce(&mut Config)) {
+        let mut config = self.config(at);
+        change(&mut config);
         self.disks[at].crash(0);
         self.failed[at] = false;
-        self.nodes[at] = self.open_as(at, true);
+        self.nodes[at] = self.open_as(at, config);
+    }
+
+    /// A node starts with an empty directory, as after `admit` or a disk replacement. It knows the
+    /// time, and has no connections.
+    pub(crate) fn start_empty(&mut self, at: usize) {
+        self.roll_back(at, MemoryDisk::new());
+        self.disconnected.remove(&at);
+        self.set_clock_to(at, self.now_ms());
     }
 
     /// A node stops as planned, and starts again without connections.

@@ -105,6 +105,13 @@ pub(crate) fn has_dot_statuses(e: &Envelope) -> bool {
 }
 
 /// Whether a message tells a node to delete confirmed tombstones and expired values.
+pub(crate) fn is_handshake_response(e: &Envelope) -> bool {
+    matches!(
+        e.as_maintenance_reply(),
+        Some(MaintenanceReply::Handshake(_))
+    )
+}
+
 pub(crate) fn is_purge(e: &Envelope) -> bool {
     let asked = e.as_maintenance();
     matches!(asked, Some(MaintenanceRequest::PurgeTombstones(_)))

@@ -96,7 +96,7 @@ impl Cluster {
 
     /// The record that would survive if the node lost power now.
     pub(crate) fn on_disk(&self, at: usize, key: &str) -> Record {
-        let node = self.node_on(&self.disks[at].copy(), at, [0; 32], false);
+        let node = self.node_on(&self.disks[at].copy(), self.config(at), [0; 32]);
         record_of(&node, key)
     }
 

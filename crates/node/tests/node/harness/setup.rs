@@ -268,18 +268,18 @@ impl Cluster {
     }
 
     pub(super) fn open(&mut self, i: usize) -> Node {
-        self.open_as(i, false)
+        self.open_as(i, self.config(i))
     }
 
-    pub(super) fn open_as(&mut self, i: usize, unclean: bool) -> Node {
+    pub(super) fn open_as(&mut self, i: usize, config: Config) -> Node {
         self.starts[i] += 1;
         let mut seed = [i as u8; 32];
         seed[1] = self.starts[i];
-        self.node_on(&self.disks[i], i, seed, unclean)
+        self.node_on(&self.disks[i], config, seed)
     }
 
     /// A node's configuration.
-    pub(crate) fn config(&self, i: usize, unclean: bool) -> Config {
+    pub(crate) fn config(&self, i: usize) -> Config {
         Config {
             me: NodeId(i as u64),
             levels: self.levels[i],
@@ -287,24 +287,18 @@ impl Cluster {
             defaults: self.defaults.clone(),
             limits: self.limits.clone(),
             maintenance: self.maintenance,
-            unclean,
+            is_founder: false,
+            loss: None,
         }
     }
 
-    pub(super) fn node_on(
-        &self,
-        disk: &MemoryDisk,
-        i: usize,
-        seed: [u8; 32],
-        unclean: bool,
-    ) -> Node {
-        let config = self.config(i, unclean);
+    pub(super) fn node_on(&self, disk: &MemoryDisk, config: Config, seed: [u8; 32]) -> Node {
         Node::new(config, self.layout.clone(), Box::new(disk.open()), seed).expect("a sound node")
     }
 }
 
-/// A disk with a compared bucket table, in which the bucket is in use already. So the first write
-/// of a test is like all others.
+/// The disk of a founder that has compared its bucket table, in which the bucket is in use already.
+/// So the first write of a test is like all others.
 pub(super) fn new_disk() -> MemoryDisk {
     let entry = BucketEntry {
         version: 1,
@@ -316,7 +310,8 @@ pub(super) fn new_disk() -> MemoryDisk {
         format!("bucket/{BUCKET}").into_bytes(),
         entry.encode(),
     );
-    batch.put(Family::Meta, &b"table-compared"[..], vec![0; 8]);
+    let lifecycle = [0, 2, 1, 1, 0].map(u64::to_be_bytes).concat();
+    batch.put(Family::Meta, &b"lifecycle"[..], lifecycle);
     let disk = MemoryDisk::new();
     let mut storage = disk.open();
     storage.commit(batch, DurabilityLevel::Synced);

@@ -67,7 +67,8 @@ fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
     c.roll_back(2, MemoryDisk::new());
     c.reconnect(2);
     let is_table = |e: &Envelope| {
-        e.to == 2 && matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_)))
+        let is_table = matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_)));
+        e.to == 2 && (is_table || is_handshake_response(e))
     };
     c.run_without(3 * SECOND, is_table);
 
@@ -76,7 +77,7 @@ fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
         .map(|request| c.ask_as(2, as_command(), request.with(r(1))));
     c.run_without(SECOND, is_table);
     assert_eq!(c.shown(read), ["v"]);
-    assert_eq!(c.answer(listing).listing().keys, [KEY]);
+    assert_matches!(c.refusal(listing), Refusal::Recovering(_));
 
     c.run_for(10 * SECOND);
     assert_eq!(holders(&c, CLUSTER_BUCKET, KEY), [0, 1, 2]);

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{
     ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,
-    LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, NamedSet, PastLayout, ProposedLayout,
+    LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, NamedSet, PastLayout, Promise,
+    ProposedLayout, Voter,
 };
 use quorate_ring::{
     Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet, Replication,
@@ -146,18 +147,34 @@ pub(crate) fn requests() -> Vec<(&'static str, LayoutRequest)> {
     ]
 }
 
+pub(crate) fn some_promise() -> Promise {
+    Promise {
+        version: 2,
+        promised: BALLOT,
+        accepted: Some((BALLOT, Box::new(some_proposed()))),
+    }
+}
+
 pub(crate) fn replies() -> Vec<(&'static str, LayoutReply)> {
     vec![
         ("layout-state", LayoutReply::State(Box::new(some_known()))),
         (
             "layout-promised",
-            LayoutReply::Promised(BALLOT, 1, Some((BALLOT, Box::new(some_proposed())))),
+            LayoutReply::Promised(
+                BALLOT,
+                1,
+                Some((BALLOT, Box::new(some_proposed()))),
+                Voter::Recovered,
+            ),
         ),
         (
             "layout-promised-anew",
-            LayoutReply::Promised(BALLOT, 1, None),
+            LayoutReply::Promised(BALLOT, 1, None, Voter::Unrecovered),
         ),
-        ("layout-accepted", LayoutReply::Accepted(BALLOT)),
+        (
+            "layout-accepted",
+            LayoutReply::Accepted(BALLOT, Voter::Recovered),
+        ),
         ("layout-rejected", LayoutReply::Rejected(BALLOT)),
         ("layout-named", LayoutReply::Named(Box::new(some_named()))),
     ]

@@ -33,7 +33,7 @@ fn some_tombstones() -> KeyTombstones {
 }
 
 /// One request of each kind, with a name.
-pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
+pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 14] {
     let vnode_tombstones = || VnodeTombstones {
         vnode: VNODE,
         keys: vec![some_tombstones()],
@@ -44,6 +44,13 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
         record: Bytes::from_static(record),
     };
     [
+        (
+            "maintenance-handshake",
+            MaintenanceRequest::Handshake(HandshakeRequest {
+                directory: Some(7),
+                buckets_digest: u128::MAX,
+            }),
+        ),
         (
             "maintenance-commit-report",
             MaintenanceRequest::CommitReport(CommitReport {
@@ -138,10 +145,21 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
 }
 
 /// One reply of each kind, with a name.
-pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 13] {
+pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 14] {
     let acceptor = Box::new(super::consensus::report());
     let some = Bytes::from_static(&[1, 0, 0]);
     [
+        (
+            "maintenance-handshake-response",
+            MaintenanceReply::Handshake(HandshakeResponse {
+                layout_version: 1,
+                is_intact: true,
+                buckets: Some(vec![BucketEntry::implicit("carts")]),
+                first_directory: Some(7),
+                admits_founders: false,
+                promise: Some(super::layouts::some_promise()),
+            }),
+        ),
         ("maintenance-known", MaintenanceReply::Known(1_024)),
         (
             "maintenance-root",

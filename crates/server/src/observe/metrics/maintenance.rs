@@ -24,7 +24,7 @@ metrics! {
         partitions_recovering: Gauge = status.recovering,
             "Partitions that answer no reads until their lost data is recovered from other \
              replicas";
-        verified: Gauge = !status.unverified,
+        verified: Gauge = status.state.serves_quorum_reads(),
             "1 once enough peers have answered the rollback check at startup; until then this node \
              answers no reads that count replicas";
         missing_value_checks_active: Gauge = status.missing_value_checks_active,

@@ -1,6 +1,6 @@
 //! Opens the data directory of a node, and detects data loss.
 
-use quorate_node::newest_level;
+use quorate_node::{LossCause, newest_level};
 use quorate_protocol::FORMAT;
 use quorate_ring::Layout;
 use quorate_rocks::{OpenError, Readable, Rocks, RocksOptions};
@@ -9,7 +9,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::identity::{self, IdentityError, IdentityRecord};
 use super::reopening;
-use super::shutdown_marker::{LossCause, ShutdownMarker};
+use super::shutdown_marker::ShutdownMarker;
 use crate::config::{Checked, Durability};
 use crate::host::permissions;
 use crate::levels::levels;
@@ -134,11 +134,11 @@ fn open_writable(
     Ok((storage, marker, first))
 }
 
-/// Whether this node may have lost writes that it acknowledged. Logs a warning if so.
-pub(crate) fn log_loss(checked: &Checked, marker: &ShutdownMarker) -> bool {
+/// Logs a warning if this node may have lost writes that it acknowledged.
+pub(crate) fn log_loss(checked: &Checked, marker: &ShutdownMarker) {
     let node = &checked.config.name;
     match marker.loss_cause() {
-        None => return false,
+        None => {}
         Some(LossCause::Unsynced) => tracing::warn!(
             node,
             "the machine went down while this node ran with durability \"os\", so acknowledged \
@@ -151,5 +151,4 @@ pub(crate) fn log_loss(checked: &Checked, marker: &ShutdownMarker) -> bool {
              node recovers its data from the other replicas before it answers reads"
         ),
     }
-    true
 }

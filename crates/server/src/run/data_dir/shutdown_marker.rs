@@ -17,6 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use quorate_node::LossCause;
 use quorate_trust::replace_file;
 use serde::{Deserialize, Serialize};
 
@@ -38,15 +39,6 @@ struct LastOpen {
     /// Increases at every start. If other nodes have two descriptions of this node, they use the
     /// one with the greater generation.
     generation: u64,
-}
-
-/// Why acknowledged writes may be missing.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LossCause {
-    /// The machine went down, or may have, while writes were only in its memory.
-    Unsynced,
-    /// An operator restored the directory from a backup.
-    Restored,
 }
 
 /// Records how a data directory is used, and tells whether its last use may have lost writes.

@@ -186,6 +186,7 @@ impl Driver {
         self.health.log_symptom(node, symptom);
         self.health.recovery.log(node, uptime, &status);
         self.health.log_faults(node, uptime, &faults);
+        self.check_lifecycle(uptime);
         let marker = &mut self.config.marker;
         if marker.has_unrecorded_loss()
             && self.node.is_loss_recorded()

@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::collections::{HashMap, VecDeque};
 use std::panic::resume_unwind;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -48,6 +49,7 @@ use crate::observe::telemetry::Tracer;
 mod connections;
 mod health;
 mod incoming;
+mod lifecycle;
 mod liveness;
 mod new_layouts;
 mod notify;
@@ -65,6 +67,7 @@ mod warnings;
 
 use connections::Connections;
 use health::HealthLog;
+use lifecycle::LifecycleLog;
 use liveness::Liveness;
 use notify::{Poller, Relayed};
 use overload::OverloadLog;
@@ -128,6 +131,8 @@ pub(crate) struct DriverConfig {
     pub(crate) endpoint: Endpoint,
     /// The limit of the urgent frames that wait for all other nodes together, in bytes.
     pub(crate) queued_bytes_max: usize,
+    /// The node's data directory.
+    pub(crate) data_dir: PathBuf,
     /// Records in the data directory whether the node was shut down cleanly.
     pub(crate) marker: ShutdownMarker,
     /// Notified once if the database fails with a transient error. The node is then asked to open
@@ -205,6 +210,7 @@ pub(crate) struct Driver {
     metrics: Arc<Metrics>,
     slow_log: SlowLog,
     health: HealthLog,
+    lifecycle: LifecycleLog,
     /// When the requests of frontend clients that are gone were last ended.
     swept: Instant,
     /// Whether storage has finished tickets in this iteration. The core is told once, because it
@@ -259,6 +265,7 @@ impl Driver {
             metrics,
             slow_log: SlowLog::default(),
             health: HealthLog::default(),
+            lifecycle: LifecycleLog::default(),
             swept: Instant::now(),
             has_prefetched: false,
         };

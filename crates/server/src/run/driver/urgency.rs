@@ -23,13 +23,17 @@ pub(super) fn background_priority(message: &Message) -> Option<Priority> {
                 (None, false) => (header.timeout_ms == 0).then_some(Priority::Low),
             }
         }
-        // `CommitReport` messages are urgent, because they detect lost state and clock differences.
-        Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => {
-            (!matches!(**asked, MaintenanceRequest::CommitReport(_))).then_some(Priority::Low)
-        }
-        Message::Reply(_, ReplicaReply::Maintenance(reply)) => {
-            (!matches!(**reply, MaintenanceReply::Known(_))).then_some(Priority::Low)
-        }
+        // Commit reports and handshakes are urgent, because a node's state depends on them.
+        Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => (!matches!(
+            **asked,
+            MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Handshake(_)
+        ))
+        .then_some(Priority::Low),
+        Message::Reply(_, ReplicaReply::Maintenance(reply)) => (!matches!(
+            **reply,
+            MaintenanceReply::Known(_) | MaintenanceReply::Handshake(_)
+        ))
+        .then_some(Priority::Low),
         _ => None,
     }
 }

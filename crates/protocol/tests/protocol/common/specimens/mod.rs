@@ -168,7 +168,7 @@ fn node_status() -> NodeStatus {
             bootstrap_partitions: 256,
             bootstrap_partitions_done: 100,
             to_drop: 2,
-            unverified: true,
+            state: LifecycleState::Verifying,
             oldest: Some(OldestExchange {
                 partition: 255,
                 node: text("n3"),

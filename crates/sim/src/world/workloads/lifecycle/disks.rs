@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 
+use quorate_protocol::LifecycleState;
 use quorate_ring::{Partition, ReplicaSet};
 
 use super::plans::reweight;
@@ -122,7 +123,7 @@ fn has_recovered(world: &World, i: usize, newest: &Layout) -> bool {
             && node.inspect().incomplete_vnodes() == 0
     };
     node.ready().is_ok()
-        && node.inspect().is_verified()
+        && node.state() == LifecycleState::Active
         && is_complete(node)
         && (world.faults.os_durability || is_complete(&world.peek(i, &world.slots[i].disk)))
 }
@@ -207,7 +208,8 @@ impl Disks {
             "empty disk"
         };
         // No node is told that its directory was wiped.
-        slot.unclean = copy.is_some();
+        slot.loss = copy.is_some().then_some(LossCause::Restored);
+        slot.is_replaced = true;
         slot.disk = copy.unwrap_or_default();
         world.count(name);
         world.replaced = Some(Replaced {

@@ -1,0 +1,405 @@
+//! The lifecycle state machine of a node. `permissions` says what each state allows, and
+//! `docs/design/lifecycle.md` draws the transitions.
+//!
+//! An empty directory is no evidence of a new cluster: its node may have lost its disk, and the
+//! layout in its files may be long retired. So a node that starts empty or has lost state sends a
+//! *handshake* to every peer, and uses the responses for two steps:
+//!
+//! 1. **Sync:** it learns the layouts and the bucket table from intact peers.
+//! 2. **Vote recovery:** it adopts the promises of all peers, as in Viewstamped Replication (Liskov
+//!    and Cowling, 2012). A joining node only needs proof that it has never voted.
+//!
+//! *Invariant:* a response counts only if this node's layout is at least as new as the peer's.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_protocol::{
+    BucketId, HandshakeRequest, HandshakeResponse, LifecycleState, MaintenanceRequest, Refusal,
+};
+use quorate_ring::NodeId;
+use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
+
+use crate::api::{Event, StartCommand};
+use crate::config::LossCause;
+use crate::context::NodeContext;
+use crate::context::pending_requests::Purpose;
+use crate::permissions::{Permission, Role, Standing};
+use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::rows::meta::{self, LifecycleRow, Origin};
+use crate::time::Time;
+
+/// For how long the first founder admits further founders after it has admitted one. Waiting nodes
+/// ask every second. Later, a node may have stored data without ever reaching the first founder.
+const ADMISSION_TIME: Duration = Duration::from_secs(10);
+
+/// What determines the state of this node, apart from rollback detection.
+#[derive(Debug)]
+pub(crate) struct Lifecycle {
+    row: LifecycleRow,
+    /// The commit of the latest change to `row`.
+    stored_at: Option<CommitSeq>,
+    /// The peers whose responses count.
+    responded: BTreeSet<NodeId>,
+    /// Those of them that are intact.
+    intact: BTreeSet<NodeId>,
+    /// The newest layout version in any response.
+    newest_version: u64,
+    /// Until when this node admits empty members of layout 1 as founders.
+    admits_until: Time,
+}
+
+impl Lifecycle {
+    /// Reads the state. A new directory gets `random_id` as its id.
+    pub(crate) fn load(storage: &dyn Storage, random_id: u64) -> Result<Self, StorageError> {
+        let row = meta::lifecycle(storage)?.unwrap_or(LifecycleRow {
+            directory: random_id,
+            origin: Origin::Empty,
+            synced_after_losses: None,
+            recovered_after_losses: None,
+            amnesia_up_to: 0,
+        });
+        Ok(Lifecycle {
+            row,
+            stored_at: None,
+            responded: BTreeSet::new(),
+            intact: BTreeSet::new(),
+            newest_version: 0,
+            admits_until: Time::default(),
+        })
+    }
+
+    fn is_intact(&self) -> bool {
+        matches!(self.row.origin, Origin::Intact | Origin::FirstFounder)
+    }
+}
+
+/// The permission that the coordinator of a request for this bucket needs.
+pub(crate) fn permission_to_coordinate(bucket: BucketId) -> Permission {
+    if is_own_bucket(bucket) {
+        Permission::Administer
+    } else {
+        Permission::Coordinate
+    }
+}
+
+impl NodeContext {
+    // ---- The current state ----
+
+    pub(crate) fn state(&self) -> LifecycleState {
+        self.replica.standing().state
+    }
+
+    /// Whether this node has a permission that concerns no vnode.
+    pub(crate) fn may(&self, permission: Permission) -> bool {
+        self.replica.standing().allows(permission)
+    }
+
+    /// Like [`NodeContext::may`], with the reason of a denial.
+    pub(crate) fn check(&self, permission: Permission) -> Result<(), Refusal> {
+        self.replica.standing().check(permission)
+    }
+
+    /// Whether this node has learned the layouts and the bucket table since it last lost state.
+    fn has_learned_cluster(&self) -> bool {
+        let losses = Some(self.replica.losses());
+        !self.config.maintenance || self.lifecycle.row.synced_after_losses == losses
+    }
+
+    /// The newest layout version under which this node may have cast a vote that it forgot. `None`
+    /// until vote recovery has ended. From then on, it has also seen every peer's bucket table.
+    pub(crate) fn amnesia_up_to(&self) -> Option<u64> {
+        let (row, losses) = (&self.lifecycle.row, Some(self.replica.losses()));
+        let has_recovered = !self.config.maintenance || row.recovered_after_losses == losses;
+        has_recovered.then_some(row.amnesia_up_to)
+    }
+
+    fn role(&self) -> Role {
+        let (me, changes) = (self.config.me, &self.layouts.known().changes);
+        let is_bootstrapped = changes.iter().any(|c| c.bootstrapped.contains(&me));
+        if self.layouts.node(me).is_none() {
+            Role::NonMember
+        } else if self.layouts.is_dead(me) {
+            Role::Dead
+        } else if self.layouts.current().node(me).is_some() || is_bootstrapped {
+            Role::Member
+        } else {
+            Role::Joining
+        }
+    }
+
+    /// Whether this node or a live peer is intact, and no peer is known to have a newer layout.
+    fn knows_layout(&self) -> bool {
+        let intact = &self.lifecycle.intact;
+        let has_intact_peer = self
+            .layouts
+            .nodes()
+            .iter()
+            .any(|node| intact.contains(node));
+        (self.lifecycle.is_intact() || has_intact_peer)
+            && self.lifecycle.newest_version <= self.layouts.version()
+    }
+
+    /// Derives the state and the role. Call this whenever one of their inputs has changed.
+    pub(crate) fn update_standing(&mut self) {
+        let state = if self.has_learned_cluster() {
+            let limit = self
+                .amnesia_up_to()
+                .map_or(LifecycleState::Learner, |_| LifecycleState::Active);
+            self.replica.verified_state().min(limit)
+        } else if self.knows_layout() {
+            LifecycleState::Syncing
+        } else {
+            LifecycleState::Waiting
+        };
+        let role = self.role();
+        self.replica.set_standing(Standing { state, role });
+    }
+
+    /// Whether the latest transition is on disk.
+    pub(crate) fn is_lifecycle_durable(&self) -> bool {
+        self.lifecycle
+            .stored_at
+            .is_none_or(|seq| self.replica.is_synced(seq))
+    }
+
+    /// Changes the durable state. After a disk failure, the change lasts until the next start.
+    fn update_lifecycle_row(&mut self, change: impl FnOnce(&mut LifecycleRow)) {
+        change(&mut self.lifecycle.row);
+        let mut batch = Batch::new();
+        meta::put_lifecycle(&self.lifecycle.row, &mut batch);
+        self.lifecycle.stored_at = Some(self.replica.commit_synced_unchecked(batch));
+        self.update_standing();
+    }
+
+    // ---- Starts and operator commands ----
+
+    /// Applies what the driver knows about the data directory. Returns whether state was lost.
+    pub(crate) fn begin_lifecycle(&mut self) -> bool {
+        let is_empty = self.lifecycle.row.origin == Origin::Empty;
+        if self.config.loss == Some(LossCause::Restored) {
+            self.update_lifecycle_row(|row| row.origin = Origin::Restored);
+        } else if is_empty && self.config.is_founder {
+            self.become_founder(Origin::Intact);
+        } else if is_empty {
+            // Stores the directory id. A crash changes nothing: the peers tell what it has lost.
+            self.update_lifecycle_row(|_| {});
+            return false;
+        }
+        self.config.loss.is_some()
+    }
+
+    fn become_founder(&mut self, origin: Origin) {
+        self.update_lifecycle_row(|row| {
+            row.origin = origin;
+            row.recovered_after_losses = Some(0);
+        });
+    }
+
+    /// Whether nothing shows that this member of the first layout has had another directory.
+    fn may_be_founder(&self) -> bool {
+        self.lifecycle.row.origin == Origin::Empty
+            && self.replica.losses() == 0
+            && self.layouts.version().max(self.lifecycle.newest_version) == 1
+            && self.role() == Role::Member
+    }
+
+    /// See [`Node::awaited_command`](crate::Node::awaited_command).
+    pub(crate) fn awaited_command(&self) -> Option<StartCommand> {
+        let is_behind = self.lifecycle.newest_version > self.layouts.version();
+        if self.state() != LifecycleState::Waiting || is_behind || self.role() == Role::NonMember {
+            None
+        } else if self.may_be_founder() {
+            Some(StartCommand::Found)
+        } else {
+            Some(StartCommand::ForceStart)
+        }
+    }
+
+    /// Carries out an operator's command, if it is the awaited one.
+    pub(crate) fn on_start_command(&mut self, command: StartCommand) {
+        if self.awaited_command() != Some(command) {
+            return;
+        }
+        match command {
+            StartCommand::Found => self.become_founder(Origin::FirstFounder),
+            StartCommand::ForceStart => {
+                if self.replica.losses() == 0 {
+                    self.record_loss(0);
+                }
+                self.update_lifecycle_row(|row| row.origin = Origin::Intact);
+            }
+        }
+    }
+
+    // ---- Handshakes ----
+
+    /// Sends a handshake to each reachable peer that has not responded as an intact one.
+    pub(crate) fn send_handshakes(&mut self) {
+        if self.has_learned_cluster() && self.amnesia_up_to().is_some() {
+            return;
+        }
+        let mut done = self.lifecycle.intact.clone();
+        done.extend(self.peers_asked_for(&Purpose::Handshake));
+        let may_be_new = self.replica.losses() == 0 && self.amnesia_up_to().is_none();
+        let request = HandshakeRequest {
+            directory: may_be_new.then_some(self.lifecycle.row.directory),
+            buckets_digest: self.buckets.digest(),
+        };
+        for node in self
+            .up_peers()
+            .into_iter()
+            .filter(|node| !done.contains(node))
+        {
+            let request = MaintenanceRequest::Handshake(request.clone());
+            self.request_maintenance(node, request, Purpose::Handshake);
+        }
+    }
+
+    /// This node's response to a handshake, without its part in layout Paxos. Also returns whether
+    /// it has just recorded the sender's directory, so that the response must wait for a sync.
+    pub(crate) fn handshake_response(
+        &mut self,
+        from: NodeId,
+        request: &HandshakeRequest,
+    ) -> Result<(HandshakeResponse, bool), Refusal> {
+        let known = meta::first_directory(self.replica.storage(), from);
+        let known = known.map_err(|error| crate::replica::unreadable(&error))?;
+        let mut needs_sync = false;
+        if let (None, Some(directory)) = (known, request.directory) {
+            let mut batch = Batch::new();
+            meta::put_first_directory(from, directory, &mut batch);
+            needs_sync = self.replica.commit(batch).is_ok();
+        }
+        let may_found = request.directory.is_some() && self.layouts.node(from).is_some();
+        if self.lifecycle.row.origin == Origin::FirstFounder && may_found {
+            self.lifecycle.admits_until = self.now.after(ADMISSION_TIME);
+            self.update_lifecycle_row(|row| row.origin = Origin::Intact);
+        }
+        let (layout_version, buckets) = (self.layouts.version(), &self.buckets);
+        let response = HandshakeResponse {
+            layout_version,
+            is_intact: self.lifecycle.is_intact(),
+            buckets: (request.buckets_digest != buckets.digest()).then(|| buckets.entries()),
+            first_directory: known.or(request.directory),
+            admits_founders: self.now < self.lifecycle.admits_until && layout_version == 1,
+            promise: None,
+        };
+        Ok((response, needs_sync))
+    }
+
+    /// Handles a peer's response. The caller has adopted its promise.
+    pub(crate) fn on_handshake_response(&mut self, from: NodeId, response: HandshakeResponse) {
+        let lifecycle = &mut self.lifecycle;
+        lifecycle.newest_version = lifecycle.newest_version.max(response.layout_version);
+        let own = lifecycle.row.directory;
+        if self.replica.losses() == 0 && response.first_directory.is_some_and(|id| id != own) {
+            self.emit(Event::LossFound);
+            self.record_loss(0);
+        }
+        if response.layout_version > self.layouts.version() {
+            // The handshake is repeated once this node uses that layout.
+            return self.tell_layouts(from);
+        }
+        if response.admits_founders && self.may_be_founder() {
+            self.become_founder(Origin::Intact);
+        }
+        self.on_table(response.buckets.unwrap_or_default());
+        self.lifecycle.responded.insert(from);
+        if response.is_intact {
+            self.lifecycle.intact.insert(from);
+        }
+    }
+
+    // ---- Transitions ----
+
+    /// Makes the transitions that the responses allow.
+    pub(crate) fn advance_lifecycle(&mut self) {
+        // A pending response may come from the first founder.
+        let may_be_admitted =
+            self.may_be_founder() && self.peers_asked_for(&Purpose::Handshake).next().is_some();
+        if !self.has_learned_cluster()
+            && !may_be_admitted
+            && self.knows_layout()
+            && self.has_enough_tables()
+        {
+            // A member has stored data, or would have done so if it had run.
+            let is_member = matches!(self.role(), Role::Member | Role::Dead);
+            if self.lifecycle.row.origin == Origin::Empty && is_member && self.replica.losses() == 0
+            {
+                self.emit(Event::LossFound);
+                self.record_loss(0);
+            }
+            let (losses, was_intact) = (self.replica.losses(), self.lifecycle.is_intact());
+            self.update_lifecycle_row(|row| {
+                row.synced_after_losses = Some(losses);
+                if !was_intact {
+                    row.origin = Origin::Intact;
+                }
+            });
+            self.complete_recovered_vnodes();
+        }
+        if self.has_learned_cluster()
+            && self.amnesia_up_to().is_none()
+            && self.has_recovered_votes()
+        {
+            let losses = self.replica.losses();
+            let amnesia_up_to = if losses > 0 {
+                self.layouts.version()
+            } else {
+                0
+            };
+            self.update_lifecycle_row(|row| {
+                row.recovered_after_losses = Some(losses);
+                row.amnesia_up_to = amnesia_up_to;
+            });
+        }
+        self.update_standing();
+    }
+
+    /// Whether half of the other nodes are intact and have sent their bucket tables. Once all
+    /// reachable nodes have responded, that half may include nodes that are not intact, because
+    /// they may never become so otherwise. In a cut-off region, half of its other nodes suffice.
+    fn has_enough_tables(&self) -> bool {
+        let responded = &self.lifecycle.responded;
+        let intact = &self.lifecycle.intact;
+        let is_half = |some: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>| {
+            some.intersection(all).count() >= all.len().div_ceil(2)
+        };
+        let mut others = BTreeSet::from_iter(self.layouts.current().nodes().iter().map(|n| n.id));
+        others.retain(|node| *node != self.config.me && !self.layouts.is_dead(*node));
+        if is_half(intact, &others) || others.is_subset(responded) {
+            return true;
+        }
+        // Other regions may still be connecting.
+        if self.is_starting() || !(&others & &self.reachable).is_subset(responded) {
+            return false;
+        }
+        let mut near = others.clone();
+        near.retain(|node| self.is_in_own_region(*node));
+        is_half(responded, &others) || (!near.is_empty() && is_half(intact, &near))
+    }
+
+    /// Whether this node has adopted every vote that it may have forgotten. That needs all peers,
+    /// because any of them may be a proposer that has counted such a vote.
+    fn has_recovered_votes(&self) -> bool {
+        let me = self.config.me;
+        if self.replica.losses() == 0 {
+            // A node is proven new by a majority of the layout that it joins. Each of these nodes
+            // records only its first directory, so no second one can get such a majority.
+            let (current, intact) = (self.layouts.current(), &self.lifecycle.intact);
+            let confirmed = current.nodes().iter().filter(|n| intact.contains(&n.id));
+            if self.role() == Role::NonMember {
+                return false;
+            }
+            if current.node(me).is_none() && confirmed.count() > current.nodes().len() / 2 {
+                return true;
+            }
+        }
+        let responded = &self.lifecycle.responded;
+        self.layouts
+            .nodes()
+            .iter()
+            .all(|node| *node == me || responded.contains(node))
+    }
+}

@@ -1,0 +1,135 @@
+//! The acceptor of layout Paxos. `paxos` has the proposer.
+//!
+//! An acceptor that may have forgotten a vote still responds, but as [`Voter::Unrecovered`]. It
+//! recovers by adopting the promises of all other nodes (see `context::lifecycle`).
+
+use quorate_protocol::{Ballot, LayoutReply, Promise, ProposedLayout, Voter};
+use quorate_storage::Batch;
+
+use crate::cluster::layouts::follows;
+use crate::context::NodeContext;
+use crate::levels::newest;
+use crate::membership::Membership;
+use crate::membership::paxos::ROUND_MAX;
+use crate::permissions::Permission;
+use crate::replica::rows::meta;
+
+fn voter(cx: &NodeContext) -> Voter {
+    if cx.may(Permission::VoteOnLayouts) {
+        Voter::Recovered
+    } else {
+        Voter::Unrecovered
+    }
+}
+
+impl Membership {
+    /// This acceptor's state for the next layout.
+    pub(crate) fn next_promise(&self, cx: &NodeContext) -> Option<&Promise> {
+        self.promised_for(cx.layouts.version() + 1)
+    }
+
+    /// Raises this acceptor's state to that of another one, to recover forgotten votes.
+    ///
+    /// # Errors
+    /// If the state is invalid, or cannot be stored. The peer must not count for the recovery then.
+    pub(crate) fn adopt_promise(
+        &mut self,
+        cx: &mut NodeContext,
+        mut theirs: Promise,
+    ) -> Result<(), ()> {
+        if theirs.version != cx.layouts.version() + 1 {
+            return Ok(());
+        }
+        if let Some((_, proposed)) = &theirs.accepted {
+            follows(cx.layouts.newest(), proposed).map_err(drop)?;
+            cx.mark_level(&proposed.layout)?;
+        }
+        if let Some(own) = self.next_promise(cx) {
+            let ballot = |promise: &Promise| promise.accepted.as_ref().map(|(ballot, _)| *ballot);
+            theirs.promised = theirs.promised.max(own.promised);
+            if ballot(own) >= ballot(&theirs) {
+                theirs.accepted.clone_from(&own.accepted);
+            }
+            if theirs == *own {
+                return Ok(());
+            }
+        }
+        self.keep_promise(cx, theirs)
+    }
+
+    /// What this node has promised for the layout of this version.
+    fn promised_for(&self, version: u64) -> Option<&Promise> {
+        self.promised.as_ref().filter(|p| p.version == version)
+    }
+
+    /// Whether this node is an acceptor for a layout of this version. It must be in a live layout,
+    /// and the previous version must be the latest one that it knows.
+    fn is_acceptor_for(&self, cx: &NodeContext, version: u64) -> bool {
+        self.awaiting_disk.is_none()
+            && cx.layouts.version() + 1 == version
+            && cx.layouts.node(cx.config.me).is_some()
+    }
+
+    /// Handles a proposer's `Prepare`.
+    pub(crate) fn promise(
+        &mut self,
+        cx: &mut NodeContext,
+        version: u64,
+        ballot: Ballot,
+    ) -> LayoutReply {
+        if !self.is_acceptor_for(cx, version) || ballot.round > ROUND_MAX {
+            return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
+        }
+        let known = self.promised_for(version);
+        if let Some(known) = known.filter(|p| p.promised > ballot) {
+            return LayoutReply::Rejected(known.promised);
+        }
+        let accepted = known.and_then(|p| p.accepted.clone());
+        let promise = Promise {
+            version,
+            promised: ballot,
+            accepted: accepted.clone(),
+        };
+        match self.keep_promise(cx, promise) {
+            Ok(()) => LayoutReply::Promised(ballot, newest(cx.config.levels), accepted, voter(cx)),
+            Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
+        }
+    }
+
+    /// Handles a proposer's `Accept`.
+    pub(crate) fn accept_layout(
+        &mut self,
+        cx: &mut NodeContext,
+        ballot: Ballot,
+        proposed: ProposedLayout,
+    ) -> LayoutReply {
+        let version = proposed.layout.version();
+        let is_valid = follows(cx.layouts.newest(), &proposed).is_ok();
+        if !self.is_acceptor_for(cx, version) || !is_valid {
+            return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
+        }
+        if let Some(known) = self.promised_for(version).filter(|p| p.promised > ballot) {
+            return LayoutReply::Rejected(known.promised);
+        }
+        // The promise contains the layout, so it is of the same level.
+        let marked = cx.mark_level(&proposed.layout);
+        let promise = Promise {
+            version,
+            promised: ballot,
+            accepted: Some((ballot, Box::new(proposed))),
+        };
+        match marked.and_then(|()| self.keep_promise(cx, promise)) {
+            Ok(()) => LayoutReply::Accepted(ballot, voter(cx)),
+            Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
+        }
+    }
+
+    /// Writes a promise to disk. The proposer gets the reply only when the disk has it.
+    fn keep_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
+        let mut batch = Batch::new();
+        meta::put_promise(&promise, &mut batch);
+        cx.replica.commit_synced(batch).map_err(|_| ())?;
+        self.promised = Some(promise);
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+//! Connects the lifecycle state machine (`context::lifecycle`) with layout Paxos and anti-entropy.
+
+use quorate_protocol::{
+    HandshakeRequest, HandshakeResponse, LifecycleState, MaintenanceReply, ReplicaReply,
+};
+use quorate_ring::NodeId;
+
+use crate::api::StartCommand;
+use crate::context::Waiter;
+use crate::node::Node;
+
+impl Node {
+    /// The lifecycle state of this node.
+    #[must_use]
+    pub fn state(&self) -> LifecycleState {
+        self.cx.state()
+    }
+
+    /// The command that would start this node without an intact peer. `None` unless it is a
+    /// [waiting](LifecycleState::Waiting) member of its layout.
+    #[must_use]
+    pub fn awaited_command(&self) -> Option<StartCommand> {
+        self.cx.awaited_command()
+    }
+
+    /// Whether the disk has this node's lifecycle state. From then on, the driver need not repeat
+    /// [`Config::is_founder`](crate::Config::is_founder) or a [`StartCommand`] after a crash.
+    #[must_use]
+    pub fn is_lifecycle_durable(&self) -> bool {
+        self.cx.is_lifecycle_durable()
+    }
+
+    /// Applies a change that may affect the lifecycle, and makes the transitions that follow. After
+    /// a loss of state, all vnodes begin their exchanges again.
+    pub(crate) fn update_lifecycle(&mut self, change: impl FnOnce(&mut Self)) {
+        let losses = self.cx.replica.losses();
+        change(self);
+        self.cx.advance_lifecycle();
+        if self.cx.replica.losses() > losses {
+            self.anti_entropy.restart_exchanges(&mut self.cx);
+            self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
+            self.cx.send_handshakes();
+        }
+    }
+
+    /// Makes the transitions that time or a new layout allows, and sends the missing handshakes.
+    pub(crate) fn continue_lifecycle(&mut self) {
+        self.update_lifecycle(|node| node.cx.send_handshakes());
+    }
+
+    /// Responds to a handshake, whatever the state of this node is. Otherwise nodes that have all
+    /// lost power would wait for each other.
+    pub(crate) fn on_handshake(&mut self, waiter: Waiter, request: &HandshakeRequest) {
+        let Waiter::Peer(from, _) = waiter else {
+            return;
+        };
+        let (mut response, needs_sync) = match self.cx.handshake_response(from, request) {
+            Ok(prepared) => prepared,
+            Err(refusal) => return self.cx.reply(waiter, ReplicaReply::Refused(refusal)),
+        };
+        response.promise = self.membership.next_promise(&self.cx).cloned();
+        let reply = ReplicaReply::Maintenance(Box::new(MaintenanceReply::Handshake(response)));
+        if !needs_sync {
+            self.cx.reply(waiter, reply);
+        } else if let Some((waiter, reply)) = self.cx.replica.reply_when_all_synced(reply, waiter) {
+            self.cx.reply(waiter, reply);
+        }
+    }
+
+    pub(crate) fn on_handshake_response(&mut self, from: NodeId, mut response: HandshakeResponse) {
+        if let Some(promise) = response.promise.take()
+            && self
+                .membership
+                .adopt_promise(&mut self.cx, promise)
+                .is_err()
+        {
+            return;
+        }
+        self.update_lifecycle(|node| node.cx.on_handshake_response(from, response));
+        self.handle_parked();
+    }
+}

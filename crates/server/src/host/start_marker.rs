@@ -1,0 +1,95 @@
+//! The file `START` in a data directory, which lets a node start without an intact peer.
+//!
+//! The node deletes the file once it has acted on it. The file names the inode and the creation
+//! time of its directory, so a copy is invalid. Otherwise a copy of the files of `quorate init`
+//! could found the cluster a second time, years later.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use quorate_rocks::START_FILE;
+
+/// The reason why a node may start without an intact peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StartMarker {
+    /// `quorate init` has created the directory together with the cluster.
+    Init,
+    /// `quorate found`: this node founds a new cluster, and admits the other founders.
+    Found,
+    /// `quorate force-start`: no intact peer exists, so this node's layout is the current one.
+    ForceStart,
+}
+
+impl StartMarker {
+    /// Writes the marker into a data directory, which is created if it is missing. The node may be
+    /// running.
+    ///
+    /// # Errors
+    /// If the directory or the file cannot be written. An incomplete file has no effect.
+    pub fn write(self, data_dir: &Path) -> io::Result<()> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(data_dir)?;
+        let mut file = File::create(data_dir.join(START_FILE))?;
+        file.write_all(self.line(data_dir)?.as_bytes())?;
+        file.sync_all()?;
+        File::open(data_dir)?.sync_all()
+    }
+
+    /// The marker of a data directory. `None` if it has none, or one of another directory.
+    pub(crate) fn read(data_dir: &Path) -> Option<StartMarker> {
+        let found = fs::read_to_string(data_dir.join(START_FILE)).ok()?;
+        let mut all = [
+            StartMarker::Init,
+            StartMarker::Found,
+            StartMarker::ForceStart,
+        ]
+        .into_iter();
+        all.find(|marker| marker.line(data_dir).is_ok_and(|line| line == found))
+    }
+
+    /// Deletes the marker of a data directory durably.
+    pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
+        fs::remove_file(data_dir.join(START_FILE))?;
+        File::open(data_dir)?.sync_all()
+    }
+
+    fn line(self, data_dir: &Path) -> io::Result<String> {
+        let word = match self {
+            StartMarker::Init => "init",
+            StartMarker::Found => "found",
+            StartMarker::ForceStart => "force-start",
+        };
+        // File systems reuse inodes, and some record no creation time.
+        let metadata = fs::metadata(data_dir)?;
+        let created = metadata.created().unwrap_or(UNIX_EPOCH);
+        let created_ns = created
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos();
+        Ok(format!("{word} {} {created_ns}\n", metadata.ino()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_survives_a_rename_but_not_a_copy() {
+        let root = tempfile::tempdir().unwrap();
+        let [staged, moved, copy] = ["staged", "moved", "copy"].map(|name| root.path().join(name));
+        StartMarker::Init.write(&staged).unwrap();
+        fs::rename(&staged, &moved).unwrap();
+        fs::create_dir(&copy).unwrap();
+        fs::copy(moved.join(START_FILE), copy.join(START_FILE)).unwrap();
+        assert_eq!(StartMarker::read(&moved), Some(StartMarker::Init));
+        assert_eq!(StartMarker::read(&copy), None);
+        StartMarker::remove(&moved).unwrap();
+        assert_eq!(StartMarker::read(&moved), None);
+    }
+}
