@@ -3,8 +3,7 @@
 //! It drops nothing, and puts each key once. After convergence, every acknowledged put must be in
 //! its bucket, or in an earlier incarnation of it (a superseded generation) that the status names.
 //!
-//! It also races explicit and automatic creations of Redis databases. An acknowledged explicit
-//! creation must win.
+//! It also races explicit and automatic creations of Redis databases. The explicit one must win.
 
 use quorate_protocol::{Action, NewValue, Superseded, Value, is_redis_database};
 
@@ -77,17 +76,18 @@ impl Creations {
         }
     }
 
-    /// Checks that each acknowledged explicit creation of a Redis database is still in effect.
+    /// Checks that no automatic creation has overridden an explicit one, which sets `w`.
     fn check_databases(&self, world: &mut World) {
         let nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
         let entries = Vec::from_iter(nodes.flat_map(|node| node.inspect().buckets()));
-        let creations = self.explicit.iter().map(|at| &self.log.sent[*at]);
-        for creation in creations.filter(|sent| sent.is_done()) {
+        for creation in self.explicit.iter().map(|at| &self.log.sent[*at]) {
             let latest = entries.iter().filter(|e| e.name == creation.op).max();
             let properties = latest.and_then(|entry| entry.properties.as_ref());
-            if properties.is_none_or(|properties| properties.w != Some(Quorum::All)) {
+            let has_won = properties.is_some_and(|properties| properties.w.is_some());
+            let mut superseded = latest.iter().flat_map(|entry| entry.superseded_in_use());
+            if !has_won && (creation.is_done() || superseded.any(|(_, used)| used.is_some())) {
                 world.violations.push(format!(
-                    "the explicit creation of {} was acknowledged, and is overridden: {latest:?}",
+                    "the explicit creation of {} is overridden: {latest:?}",
                     creation.op
                 ));
             }
