@@ -346,5 +346,9 @@ fn seeds_with_a_lifecycle_hold() {
         "change paused",
         "bucket dropped",
     ];
-    first_seeds_hold(30, &Profile::LIFECYCLE, &sometimes);
+    // In seed 9, the only founder is wiped. In seeds 59 and 336, a voter is wiped between two
+    // proposals of one layout version. In seeds 134 and 220, a new region must vote at once.
+    // In seeds 166 and 193, a wiped founder is its own majority in layout 1.
+    let seeds = [59, 134, 166, 193, 220, 336].into_iter().chain(0..30);
+    hold(seeds.map(|seed| (seed, Profile::LIFECYCLE)), &sometimes);
 }
