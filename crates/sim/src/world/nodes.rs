@@ -86,9 +86,6 @@ impl World {
         });
         self.end_failing_reads(i, reads_fail);
         self.check_stored_sums(i, &node);
-        if self.is_founder(i) && self.slots[i].epoch == 0 {
-            self.count("founder started");
-        }
         let slot = &mut self.slots[i];
         slot.node = Some(node);
         slot.loss = None;

@@ -186,7 +186,11 @@ impl World {
         }
         let until = self.now + UPGRADE_US;
         while self.now < until && !self.has_new_level() {
-            if let Some(asked) = self.slots.iter().position(|slot| slot.node.is_some()) {
+            let is_member = |i: &usize| {
+                let node = self.slots[*i].node.as_ref();
+                node.is_some_and(|node| node.layouts().newest().node(NodeId(*i as u64)).is_some())
+            };
+            if let Some(asked) = (0..self.slots.len()).find(is_member) {
                 self.raise_level(0, asked);
             }
             self.run_for(SETTLE_US);

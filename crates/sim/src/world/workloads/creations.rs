@@ -133,7 +133,8 @@ impl Workload for Creations {
         }
         let (bucket, step) = (format!("race-{}", sent / REQUESTS), sent % REQUESTS);
         self.steps += 1;
-        if step % (REQUESTS / 2) == 0 {
+        // In `updates`, only the operator may create a Redis bucket.
+        if step.is_multiple_of(REQUESTS / 2) && !world.profile.updates {
             self.race_for_database(world);
         }
         let (key, request) = if step < 2 || step == REQUESTS / 2 {
