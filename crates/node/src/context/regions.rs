@@ -364,11 +364,14 @@ impl NodeContext {
     /// Forgets the vnodes that this node no longer shares with a region, because no exchange
     /// compares them any more.
     pub(crate) fn forget_gone_vnodes(&mut self) {
-        let mut regions = std::mem::take(&mut self.regions);
+        if self.regions.others.values().all(|of| of.behind.is_empty()) {
+            return;
+        }
+        let (mut regions, in_use) = (std::mem::take(&mut self.regions), self.vnodes_in_use());
         for (name, region) in &mut regions.others {
             region
                 .behind
-                .retain(|vnode, _| self.shares_with(name, *vnode));
+                .retain(|vnode, _| self.shares_with(name, *vnode, &in_use));
         }
         self.regions = regions;
     }
@@ -376,16 +379,17 @@ impl NodeContext {
     /// The number of this node's vnodes that are behind in other regions, counted once for each
     /// region. For the simulator's checks.
     pub(crate) fn behind_elsewhere(&self) -> usize {
-        let regions = self.regions.others.iter();
+        let (regions, in_use) = (self.regions.others.iter(), self.vnodes_in_use());
         let behind = regions.flat_map(|(name, of)| of.behind.keys().map(move |v| (*v, name)));
         behind
-            .filter(|(vnode, name)| self.shares_with(name, *vnode))
+            .filter(|(vnode, name)| self.shares_with(name, *vnode, &in_use))
             .count()
     }
 
-    /// Whether this node and a node of another region both store a vnode.
-    fn shares_with(&self, region: &str, vnode: VnodeId) -> bool {
-        self.is_replica(vnode) && !self.replicas_in(region, vnode).is_empty()
+    /// Whether this node and a node of another region both store a vnode. `in_use` is the result of
+    /// [`NodeContext::vnodes_in_use`], because no exchange ends the lag of a dropped replica set.
+    fn shares_with(&self, region: &str, vnode: VnodeId, in_use: &[VnodeId]) -> bool {
+        in_use.binary_search(&vnode).is_ok() && !self.replicas_in(region, vnode).is_empty()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input, PeerLink};
-use quorate_protocol::{Backlog, RegionLink};
+use quorate_protocol::{Backlog, BucketAction, RegionLink};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -148,4 +148,18 @@ fn only_a_standing_queue_that_does_not_shrink_is_a_saturated_link() {
     assert_eq!(short_bursts, [None; 40]);
     // A fast link to a distant region has more and more bytes in flight.
     assert_eq!(backlogs(false, |second| 100 * (second + 1)), [None; 40]);
+}
+
+/// The nodes in `us` forget the replica set in their restart, so they reject its exchanges.
+#[test]
+fn the_replica_set_of_a_dropped_bucket_causes_no_lag() {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    let two = properties(|p| p.n = Some(2));
+    for action in [BucketAction::Create(two), BucketAction::Drop] {
+        c.ask(0, bucket("two", action));
+        c.quietly(|c| c.run_for(2 * SECOND));
+    }
+    (3..6).for_each(|at| c.reboot(at));
+    c.quietly(|c| c.run_for(10 * SECOND));
+    assert!(link(&mut c, 0).lag_ms < 1_000);
 }
