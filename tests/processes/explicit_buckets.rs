@@ -84,6 +84,7 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     assert_not_found(&cluster, "carts");
     assert_not_found(&cluster, "typo");
     assert_database_not_found(&mut redis);
+    assert!(redis.ask(&["FLUSHDB"]).starts_with('-'));
     assert_eq!(redis.ask(&["GET", "k"]), "v");
 
     let restore = back_up(&cluster);
@@ -91,6 +92,10 @@ fn without_auto_creation_automatic_buckets_are_backed_up_restored_and_imported()
     run(&cluster, &format!("export carts --file {export}"));
     drop_buckets(&cluster, &["carts", "redis-0"]);
     run(&cluster, &restore);
+    let _ = cluster
+        .cli(&["import", &export, "--bucket", "copy"])
+        .expect(1);
+    run(&cluster, "bucket create copy");
     run(&cluster, &format!("import {export} --bucket copy"));
     for bucket in ["carts", "copy"] {
         assert_eq!(run(&cluster, &format!("get {bucket} ada")), "milk");

@@ -104,6 +104,6 @@ pub use retries::Retries;
 pub use schedule::{Next, Schedule};
 pub use verify::{Damage, Verified, verify};
 pub use write::{
-    StoredContent, StoredCrdt, StoredValue, change_crdt, create_bucket, ensure_writable,
-    has_exactly, missing_regions_remedy, replace_values,
+    StoredContent, StoredCrdt, StoredValue, change_crdt, create_bucket, has_exactly,
+    missing_regions_remedy, replace_values,
 };

@@ -418,7 +418,7 @@ pub async fn create_bucket(
 ///
 /// # Errors
 /// Those of the client.
-pub async fn ensure_writable(client: &Client, name: &str) -> Result<Option<String>, Error> {
+pub(crate) async fn ensure_writable(client: &Client, name: &str) -> Result<Option<String>, Error> {
     if describe(client, name).await?.accepts_writes {
         return Ok(None);
     }

@@ -1,8 +1,21 @@
 //! Maps the kind (data type) of a bucket to the rules of its CRDT. The rest of the node only asks
 //! the rules.
 
-use quorate_crdt::{Rules, ValueKind};
-use quorate_protocol::BucketKind;
+use quorate_crdt::{Operation, Rules, ValueKind};
+use quorate_protocol::{BucketKind, is_redis_database};
+
+/// The kind of a *database*: a bucket that a frontend creates at its first write, and can clear.
+pub(crate) const DATABASE_KIND: BucketKind = BucketKind::Redis;
+
+/// Whether a frontend may create a database with this name.
+pub(crate) fn is_database_name(bucket: &str) -> bool {
+    is_redis_database(bucket)
+}
+
+/// Whether an operation travels as a write, but changes nothing.
+pub(crate) fn only_reads(operation: &Operation) -> bool {
+    matches!(operation, Operation::Redis(command) if command.only_reads())
+}
 
 /// How the values of a bucket of this kind behave.
 pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn Rules {

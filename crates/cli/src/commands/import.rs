@@ -123,7 +123,6 @@ impl Import {
         let mut counts = Counts::default();
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            import_lines::prepare_bucket(&client, &bucket).await;
             let work = |item| store(client.clone(), bucket.clone(), item, options, self.timeout);
             let done = |problems: &mut Problems, outcome| match outcome {
                 FileOutcome::Stored(bytes) => {

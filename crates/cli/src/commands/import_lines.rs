@@ -8,9 +8,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use quorate_backup::{
-    Retries, change_crdt, create_bucket, ensure_writable, missing_regions_remedy, replace_values,
-};
+use quorate_backup::{Retries, change_crdt, create_bucket, missing_regions_remedy, replace_values};
 use quorate_client::internal::refusal;
 use quorate_client::{Client, Error};
 use quorate_protocol::{Options, Quorum, Refusal};
@@ -175,7 +173,6 @@ async fn store_all(
     // The keys that are being stored. Two lines for the same key must not be stored concurrently,
     // because both values would then stay as siblings.
     let mut busy: BTreeSet<(String, String)> = BTreeSet::new();
-    let mut buckets = BTreeSet::new();
     let mut bytes = 0;
     let mut next: Option<(Line, Entry)> = None;
     // Whether the line that is being stored creates a bucket. The lines after it wait, because
@@ -213,9 +210,6 @@ async fn store_all(
                 break;
             };
             is_creating = matches!(entry.content, LineContent::Properties(_));
-            if buckets.insert(entry.bucket.clone()) && !is_creating {
-                prepare_bucket(client, &entry.bucket).await;
-            }
             bytes += line.text.len();
             storing.push_back(store(client.clone(), line, entry, options, timeout));
         }
@@ -265,14 +259,6 @@ async fn store_all(
             }
             () = progress.due() => progress.print_line(),
         }
-    }
-}
-
-/// Creates a bucket whose properties the import does not have, if it rejects writes. After a
-/// failure, the writes report that the bucket must be created.
-pub(crate) async fn prepare_bucket(client: &Client, bucket: &str) {
-    if let Ok(Some(remark)) = ensure_writable(client, bucket).await {
-        output::remark(&remark);
     }
 }
 

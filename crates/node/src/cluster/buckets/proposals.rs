@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    BUCKETS_MAX, BucketAction, BucketEntry, BucketKind, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,
-    Lifetime, Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, is_redis_database,
-    matches_bucket_pattern,
+    BUCKETS_MAX, BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime,
+    Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, matches_bucket_pattern,
 };
 use quorate_ring::{NodeId, ReplicaSet};
 
@@ -16,6 +15,7 @@ use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::ttl;
 use crate::kinds::rules_of;
+use crate::kinds::{DATABASE_KIND, is_database_name};
 
 impl Buckets {
     /// Applies a change to the entry `now`, and returns the result as a proposal.
@@ -41,7 +41,7 @@ impl Buckets {
             _ => now.properties.is_some(),
         };
         let database = PropertyChanges {
-            kind: Some(BucketKind::Redis),
+            kind: Some(DATABASE_KIND),
             ..PropertyChanges::default()
         };
         if is_created
@@ -69,10 +69,16 @@ impl Buckets {
                     "bucket '{name}' was not created, so it has the defaults: create it first"
                 )));
             }
+            BucketAction::Clear if !accepts_writes(&now, &self.defaults) => {
+                return Err(Refusal::Impossible(format!(
+                    "bucket '{name}' accepts no writes, because it was created automatically and \
+                     auto_create_buckets is false: create it explicitly"
+                )));
+            }
             BucketAction::Drop | BucketAction::Clear => {
                 // The drop of a Redis database must win a merge with a concurrent `FLUSHDB`.
-                let is_redis = now.properties.as_ref().map(|p| p.kind) == Some(BucketKind::Redis);
-                let step = 1 + u32::from(is_redis && *action == BucketAction::Drop);
+                let is_database = now.properties.as_ref().map(|p| p.kind) == Some(DATABASE_KIND);
+                let step = 1 + u32::from(is_database && *action == BucketAction::Drop);
                 let Some(generation) = now.generation.checked_add(step) else {
                     return Err(Refusal::Impossible(format!(
                         "bucket '{name}' was dropped too often to drop it again: use another name"
@@ -91,9 +97,9 @@ impl Buckets {
                     must_be_empty: false,
                 });
             }
-            BucketAction::AutoCreateDatabase if !is_redis_database(name) => {
+            BucketAction::AutoCreateDatabase if !is_database_name(name) => {
                 return Err(Refusal::Impossible(format!(
-                    "bucket '{name}' is not a Redis database: create it explicitly"
+                    "bucket '{name}' cannot be created as a database: create it explicitly"
                 )));
             }
             BucketAction::AutoCreateDatabase if !accepts_writes(&now, &self.defaults) => {
@@ -156,7 +162,7 @@ impl Buckets {
         let placement = self.check(&before, &next, layouts)?;
         let set_before = before.replica_set(self.defaults.n);
         // In the current generation, this creation would lose to that of a Redis client.
-        let needs_generation = is_redis_database(name) && !now.is_in_use();
+        let needs_generation = is_database_name(name) && !now.is_in_use();
         let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
             && next.kind == before.kind
             && next.group_by == before.group_by

@@ -26,6 +26,7 @@ use crate::context::{Local, NodeContext};
 use crate::coordinator::admin::bucket_proposal::ChangeState;
 use crate::coordinator::layout_change::ATTEMPTS_MAX;
 use crate::coordinator::{Accepted, BucketCheck, Coordinator, RequestKind, accept};
+use crate::kinds::DATABASE_KIND;
 use crate::levels::level_of;
 
 impl Coordinator {
@@ -66,7 +67,7 @@ impl Coordinator {
             }
         }
         if request.action == BucketAction::AutoCreateDatabase {
-            check_level(cx, BucketKind::Redis)?;
+            check_level(cx, DATABASE_KIND)?;
         }
         let now = cx.buckets.entry(&request.bucket);
         let generation = now.generation;

@@ -16,6 +16,7 @@ use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
 use crate::coordinator::waiting::tries_header;
 use crate::coordinator::{Accepted, Coordinator};
+use crate::kinds::only_reads;
 use crate::permissions::Permission;
 use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
@@ -377,11 +378,10 @@ fn action_of(
         let why = format!("bucket '{}' was emptied since WATCH", target.bucket);
         return Err(Refusal::ConditionFailed(why));
     }
-    if !target.policy.accepts_writes {
-        let reads = |one: &Operation| matches!(one, Operation::Redis(it) if it.only_reads());
-        if operations.is_empty() || !operations.iter().all(reads) {
-            return Err(not_found(&cx.buckets.entry(&target.bucket)));
-        }
+    if !target.policy.accepts_writes
+        && (operations.is_empty() || !operations.iter().all(only_reads))
+    {
+        return Err(not_found(&cx.buckets.entry(&target.bucket)));
     }
     if let Some(kind) = operations.first().and_then(Operation::kind_of_command)
         && !target.policy.values.has_commands
