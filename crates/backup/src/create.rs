@@ -368,7 +368,7 @@ impl NewRun<'_> {
             source.client = source.client.for_commands();
         }
         let mut first_listing = source.clone();
-        if !self.manifest.missing.is_empty() {
+        if !self.manifest.missing.is_empty() && !source.may_give_up_region() {
             first_listing.attempts = source.attempts.min(ATTEMPTS_AFTER_FAILURE);
         }
         let found = first_listing.small_bucket(bucket).await?;

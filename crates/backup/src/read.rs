@@ -81,6 +81,11 @@ impl ClusterReader {
         }
     }
 
+    /// Whether a failed read could lower the quorum of all later ones. It needs all its attempts.
+    pub(crate) fn may_give_up_region(&self) -> bool {
+        self.layout.regions().count() > 1 && !self.lacks_region.load(Ordering::Relaxed)
+    }
+
     /// Whether to go on without the regions that cannot be reached. `r` is the quorum that was
     /// missed.
     fn continue_without_region(&self, error: &ClientError, r: Option<Quorum>) -> bool {

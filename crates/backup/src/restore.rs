@@ -170,7 +170,8 @@ pub async fn restore(
 ) -> Result<Restored, Error> {
     let names = names(manifest, options)?;
     let mut missing = manifest.missing.clone();
-    missing.retain(|name| names.contains_key(name));
+    missing
+        .retain(|name| names.contains_key(name) || (options.credentials && name == CLUSTER_BUCKET));
     let mut restored = Restored {
         missing,
         ..Restored::default()

@@ -338,7 +338,8 @@ async fn credentials_come_from_the_latest_backup_that_has_them() {
     to.back_up(&old).await;
     let third = to.back_up(&failing).await;
     let restored = to.restore_with(&new, &third, &options).await;
-    assert!(restored.is_complete() && restored.credentials_ms.is_some());
+    assert!(!restored.is_complete() && restored.credentials_ms.is_some());
+    assert_eq!(restored.missing, [CLUSTER_BUCKET]);
 }
 
 #[tokio::test]

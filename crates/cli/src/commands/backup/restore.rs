@@ -119,6 +119,9 @@ impl Restore {
             let latest = backups.latest_with(&manifest.cluster, bucket);
             let time = latest.map(|latest| timestamp_text(latest.started_ms));
             let hint = match &time {
+                Some(time) if bucket == quorate_protocol::CLUSTER_BUCKET => {
+                    format!("It holds the credentials. The latest backup that has it is of {time}")
+                }
                 Some(time) => format!(
                     "Restore it from the latest backup that has it: --at {time} --bucket '{bucket}'"
                 ),
