@@ -171,9 +171,9 @@ impl fmt::Display for Denied {
         let time =
             |s: &u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*s));
         match self {
-            Denied::NotLoaded => {
-                f.write_str("this node cannot read the cluster's current credentials yet")
-            }
+            Denied::NotLoaded => f.write_str(
+                "this node cannot read the cluster's current credentials yet; see /readyz",
+            ),
             Denied::Unknown => f.write_str(
                 "the cluster does not know it: `quorate access list` shows all credentials",
             ),

@@ -16,7 +16,8 @@ use crate::output::{self, Format};
 /// this once, on the machine of one node and as the node's user, before or after the node's start.
 /// It is not needed if the nodes use the data directories that `quorate init` created.
 ///
-/// Never run it for a cluster that has held data. A node that knows of such a cluster ignores it.
+/// Never run it while any node still has data of the cluster: the cluster would split. A node that
+/// knows of such data ignores the command.
 #[derive(clap::Args)]
 pub(crate) struct Found {
     /// The node's configuration

@@ -243,7 +243,7 @@ impl Proposer {
         Answer::Refused(Refusal::Conflict(format!(
             "too few nodes can vote on the layout: {} required; {} may have lost state and cannot \
              vote until the other nodes have responded. Start all nodes, or remove permanently \
-             lost ones with --dead and --accept-loss",
+             lost ones with --dead and --accept-loss, which may discard an earlier layout change",
             self.needed,
             names.join(", ")
         )))

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use quorate_protocol::{
     BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply, LayoutRequest,
-    LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply,
-    ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
+    LifecycleState, LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink,
+    ReplicaReply, ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::Storage;
@@ -110,6 +110,9 @@ impl Node {
     #[must_use]
     pub fn describe_state(&self) -> String {
         let state = self.state();
+        if state == LifecycleState::Active {
+            return "its state is active".to_owned();
+        }
         let hint = match self.awaited_command() {
             None => "",
             Some(StartCommand::Found) => {
@@ -118,7 +121,7 @@ impl Node {
             }
             Some(StartCommand::ForceStart) => {
                 "; start the other nodes or, if none has its original data directory, run \
-                 `quorate force-start --config FILE` on this machine"
+                 `quorate force-start --config FILE` on the machine with the newest copy"
             }
         };
         format!("its state is {}: {}{hint}", state.name(), state.reason())

@@ -218,7 +218,12 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
         ));
     }
     // A node is active soon after its start, unless it reaches too few other nodes.
-    if maintenance.state != LifecycleState::Active && reported.uptime_s > UNVERIFIED_S_MAX {
+    // A waiting node names its own remedy, as the reason why it is not ready.
+    let is_stuck = !matches!(
+        maintenance.state,
+        LifecycleState::Active | LifecycleState::Waiting
+    );
+    if is_stuck && reported.uptime_s > UNVERIFIED_S_MAX {
         concerns.push(format!(
             "{name} is in the state {}: {}. Start the nodes that are down, or check its network.",
             maintenance.state.name(),

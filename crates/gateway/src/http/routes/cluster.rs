@@ -49,10 +49,13 @@ pub(crate) async fn overview(
     let json = layout(backend, parts).await?;
     let status = status(backend, parts).await?;
     let mut overview = Overview::new(&status, &parse(&json)?, 0);
-    if overview.availability.is_none()
-        && let Ok(known) = known_layouts(backend, parts).await
-    {
-        overview.check_availability(&status, &known);
+    if overview.availability.is_none() {
+        match known_layouts(backend, parts).await {
+            Ok(known) => overview.check_availability(&status, &known),
+            Err(_) => overview
+                .concerns
+                .push("Availability is unknown, because the layouts could not be read.".to_owned()),
+        }
     }
     Ok(ok_json(&overview))
 }
