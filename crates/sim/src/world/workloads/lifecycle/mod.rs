@@ -303,7 +303,11 @@ impl Workload for Operator {
         let Some(pending) = self.pending.as_mut().filter(|p| p.caller == told.caller) else {
             return;
         };
-        let is_impossible = matches!(told.answer, Answer::Refused(Refusal::Impossible(_)));
+        // The replica set of an alteration is not found if its bucket was dropped meanwhile.
+        let is_impossible = matches!(
+            told.answer,
+            Answer::Refused(Refusal::Impossible(_) | Refusal::NotFound(_))
+        );
         pending.send_at = world.now + 2 * POLL_US;
         pending.last_answer = Some(told.answer);
         if is_impossible && pending.apply.dead.is_empty() {
