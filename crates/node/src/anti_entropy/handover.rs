@@ -59,8 +59,18 @@ impl AntiEntropy {
     /// replicas. The others get the data from these. If all of them were needed, one full disk
     /// could block the layout change that is to relieve it. With one or two replicas, it still can.
     pub(crate) fn has_handed_over(&self, cx: &NodeContext) -> bool {
+        if self.handovers.is_empty() {
+            return true;
+        }
+        // The last bucket of a set may have been dropped since the handover began. Nodes that have
+        // restarted since then reject its exchanges.
+        let in_use = cx.vnodes_in_use();
         let mut missing: SmallMap<VnodeId, usize> = SmallMap::new();
-        for (vnode, _) in &self.handovers {
+        for (vnode, _) in self
+            .handovers
+            .iter()
+            .filter(|(vnode, _)| in_use.binary_search(vnode).is_ok())
+        {
             *missing.entry(*vnode).or_default() += 1;
         }
         missing.iter().all(|(vnode, missing)| {

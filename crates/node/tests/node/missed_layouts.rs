@@ -43,6 +43,26 @@ fn the_replica_set_of_a_dropped_bucket_leaves_no_vnode_incomplete() {
     assert_eq!(incomplete, [0; 3]);
 }
 
+/// The bucket is dropped during the handover, and the new replicas forget its set in a restart.
+#[test]
+fn the_replica_set_of_a_dropped_bucket_delays_no_handover() {
+    let mut c = Cluster::with_room(4, 0, calm());
+    c.call_and_wait(
+        0,
+        bucket("two", BucketAction::Create(properties(|p| p.n = Some(2)))),
+    )
+    .bucket();
+    let is_handover = |e: &Envelope| e.from == 3 && e.as_maintenance().is_some() && is_exchange(e);
+    c.ask(0, layout_of(2, 0..3, &[]));
+    c.quietly(|c| c.run_without(8 * SECOND, is_handover));
+    c.ask(0, bucket("two", BucketAction::Drop));
+    c.quietly(|c| c.run_without(SECOND, is_handover));
+    assert_eq!(c.versions(3), (1, Some(2)));
+    (0..3).for_each(|at| c.reboot(at));
+    c.quietly(|c| c.run_for(20 * SECOND));
+    assert_eq!(c.versions(0), (2, None));
+}
+
 /// Whether a message says that node 0 has handed over its data, or that layout 1 is retired.
 fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a NodeSet>) -> bool {
     current >= 2 || handed_over.any(|nodes| nodes.contains(&NodeId(0)))
