@@ -207,7 +207,7 @@ impl Disks {
         } else {
             "empty disk"
         };
-        // No node is told that its directory was wiped.
+        // The driver reports no loss for a wiped directory.
         slot.loss = copy.is_some().then_some(LossCause::Restored);
         slot.is_replaced = true;
         slot.disk = copy.unwrap_or_default();
