@@ -370,7 +370,7 @@ impl World {
     }
 
     /// Corrupts an entry of a Merkle tree. This loses no data. Returns whether there was an entry.
-    fn corrupt_entry(&mut self, victim: usize) -> bool {
+    pub(super) fn corrupt_entry(&mut self, victim: usize) -> bool {
         let disk = &self.slots[victim].disk;
         let entries = disk.keys(Family::Trees);
         let entry = entries.choose(&mut self.rng);
@@ -404,9 +404,18 @@ impl World {
     /// forgets its votes, or the removals whose tombstones were garbage-collected. The node is also
     /// stopped, because it reads these rows only when it starts.
     fn corrupt_startup_row(&mut self, victim: usize, family: Family, prefix: &[u8]) -> bool {
-        if self.running_epoch(victim).is_none() || !self.may_lose(victim) {
-            return false;
-        }
+        self.running_epoch(victim).is_some()
+            && self.may_lose(victim)
+            && self.crash_and_corrupt(victim, family, prefix)
+    }
+
+    /// Stops a node and corrupts one of its rows with this prefix. Returns whether it had one.
+    pub(super) fn crash_and_corrupt(
+        &mut self,
+        victim: usize,
+        family: Family,
+        prefix: &[u8],
+    ) -> bool {
         let mut rows = self.slots[victim].disk.keys(family);
         rows.retain(|row| row.starts_with(prefix));
         let Some(row) = rows.choose(&mut self.rng) else {
@@ -423,7 +432,7 @@ impl World {
 
     /// Deletes or corrupts a record on a node's disk. Each key is affected at most once in a run.
     /// Returns whether there was such a record.
-    fn corrupt_or_lose_record(&mut self, victim: usize, accident: Accident) -> bool {
+    pub(super) fn corrupt_or_lose_record(&mut self, victim: usize, accident: Accident) -> bool {
         let disk = self.slots[victim].disk.clone();
         let is_affected = |key: &str| {
             let (mut losses, mut hints) = (self.losses.iter(), self.corrupt_hints.iter());

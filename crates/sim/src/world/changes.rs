@@ -296,7 +296,7 @@ impl World {
             self.set_throttle(node, Some(FINISHING_THROTTLE));
         }
         let until = self.now + CHANGE_US;
-        if !self.profile.lifecycle {
+        if self.disaster.is_some() {
             self.force_layouts(until);
         }
         while self.now < until && !self.no_change_is_left() {

@@ -306,7 +306,9 @@ impl World {
         let generation = self.generation();
         let nodes = 0..self.slots.len();
         let on_disks: Vec<_> = nodes
-            .map(|node| self.on_disk(node, generation, &key))
+            .map(|node| {
+                (self.slots[node].epoch > 0).then(|| self.on_disk(node, generation, &key))?
+            })
             .collect();
         // The context also has the counters before each written value that belong to other keys.
         // The last one is a written value, and so is each one that was sent.

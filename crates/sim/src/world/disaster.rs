@@ -13,6 +13,10 @@ pub(crate) struct Disaster {
 }
 
 impl Disaster {
+    pub(super) fn is_before(&self, time: u64) -> bool {
+        self.at < time
+    }
+
     /// Marks the earlier writes that may be lost: all bucket drops, all writes to these keys, and
     /// all writes that fewer than two primaries certainly stored. The other copies of such a write
     /// may have been on fallbacks that are lost too.
@@ -72,7 +76,16 @@ impl World {
             return false;
         }
         // The data of nodes that were declared dead is lost as well.
-        let lost = |replica: &&usize| gone.contains(replica) || is_dead(NodeId(**replica as u64));
+        let dead = Vec::from_iter((0..self.slots.len()).filter(|i| is_dead(NodeId(*i as u64))));
+        self.destroy_nodes(gone, &dead);
+        self.plan(FORCE_EVERY_US, Happening::Change);
+        true
+    }
+
+    /// Stops the nodes in `gone` permanently. Those in `without_data` have lost their data before.
+    pub(super) fn destroy_nodes(&mut self, gone: BTreeSet<usize>, without_data: &[usize]) {
+        let layouts = self.layouts();
+        let lost = |replica: &&usize| gone.contains(replica) || without_data.contains(replica);
         let keys = self.mix.keys.iter().filter(|key| {
             let partition = self.settled_layout.partition_of(BUCKET, key.as_bytes());
             layouts.iter().any(|layout| {
@@ -86,13 +99,11 @@ impl World {
         for node in &gone {
             self.crash(*node, !self.faults.os_durability);
         }
-        self.gone = gone;
+        self.gone.extend(gone);
         // Only the lost nodes may have known that a layout was chosen. The other nodes may then
         // choose a different layout with the same version.
         self.layout_digests.clear();
-        *self.accidents.entry("permanently lost").or_default() += 1;
-        self.plan(FORCE_EVERY_US, Happening::Change);
-        true
+        self.count("permanently lost");
     }
 
     /// An operator asks a random remaining node to force a layout without the lost nodes.

@@ -496,7 +496,7 @@ impl World {
             world.prepare_alterations(seed);
         }
         if profile.lifecycle {
-            world.prepare_lifecycle();
+            world.prepare_lifecycle(seed);
         }
         if profile.retirements {
             world.bootstrap_bytes_per_second = 1 << 30;

@@ -30,6 +30,11 @@ mod sample {
     fn linearizable_buckets() {
         hold([(1, Profile::LINEARIZABLE)], &[]);
     }
+
+    #[test]
+    fn lifecycle() {
+        hold([(9, Profile::LIFECYCLE)], &[]);
+    }
 }
 
 #[test]
@@ -345,10 +350,17 @@ fn seeds_with_a_lifecycle_hold() {
         "rival layout after a loss",
         "change paused",
         "bucket dropped",
+        "corrupt record",
+        "unsynced data lost",
+        "region lost",
+        "disaster during a recovery",
     ];
     // In seed 9, the only founder is wiped. In seeds 59 and 336, a voter is wiped between two
     // proposals of one layout version. In seeds 134 and 220, a new region must vote at once.
     // In seeds 166 and 193, a wiped founder is its own majority in layout 1.
-    let seeds = [59, 134, 166, 193, 220, 336].into_iter().chain(0..30);
+    // In seed 951000591, the only node that has learned a chosen layout is wiped.
+    let seeds = [59, 134, 166, 193, 220, 336, 951_000_591]
+        .into_iter()
+        .chain(0..30);
     hold(seeds.map(|seed| (seed, Profile::LIFECYCLE)), &sometimes);
 }

@@ -106,10 +106,7 @@ impl Workload for Registers {
         let Some((answer, told)) = answer.and_then(|a| world.open_session(client, id, a)) else {
             return;
         };
-        // That check needs to know the live layouts, but new nodes still use layout 1.
-        if !world.profile.lifecycle {
-            world.check_copies(client, id, &answer);
-        }
+        world.check_copies(client, id, &answer);
         let mut answer = world.mutate_answer(client, answer);
         if let Some(told) = told {
             answer = Answer::InSession(InSession::new(&answer, told));

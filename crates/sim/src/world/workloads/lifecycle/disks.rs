@@ -1,10 +1,9 @@
-//! Wipes and restores disks, within the limits of `docs/operating/failures.md`:
+//! Wipes, restores and corrupts disks, within the limits of `docs/operating/failures.md`:
 //!
 //! - One node at a time loses its data. The next loss waits until that node has recovered or left.
 //! - All other nodes run at that moment. They may be cut off, and may crash right afterwards.
 //! - The node has no hints, and is not the only replica of a partition in any live layout.
-//! - If a seed restores old copies, it always does so on the same node. Deleted values could
-//!   otherwise return.
+//! - Only wipes hit several nodes of a seed. Deleted values could otherwise return.
 
 use std::ops::Range;
 
@@ -28,10 +27,14 @@ const STAGE_US: u64 = 1_500_000;
 
 /// What happens to the disks of a seed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
+pub(super) enum Mode {
     Intact,
     Wiped,
     Restored,
+    /// Rows become unreadable.
+    Corrupted,
+    /// A machine loses power under `durability = "os"`.
+    Unsynced,
 }
 
 /// A node that starts with another disk.
@@ -144,6 +147,8 @@ impl Disks {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, 74);
         let mode = match rng.random_range(0..8) {
+            _ if seed % 16 == 2 => Mode::Corrupted,
+            _ if seed % 16 == 10 => Mode::Unsynced,
             0 => Mode::Intact,
             1 => Mode::Restored,
             _ => Mode::Wiped,
@@ -155,6 +160,15 @@ impl Disks {
             loss_at: rng.random_range(FIRST_LOSS_US),
             rng,
         }
+    }
+
+    pub(super) fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// The node that has lost its data and has not recovered yet.
+    pub(super) fn recovering(&self) -> Option<usize> {
+        self.recovering
     }
 
     /// Whether a node has not recovered yet, or a contest has split the network.
@@ -171,8 +185,9 @@ impl Disks {
     /// Whether this node may lose its data now.
     pub(super) fn may_lose(&self, world: &World, i: usize) -> bool {
         let node = world.slots[i].node.as_ref();
+        let may_be_any = matches!(self.mode, Mode::Intact | Mode::Wiped);
         self.recovering.is_none()
-            && (self.mode != Mode::Restored || world.lost_disks.iter().all(|lost| *lost == i))
+            && (may_be_any || world.lost_disks.iter().all(|lost| *lost == i))
             && world.all_installed_run()
             && node.is_some_and(|node| node.pending_hints().is_empty())
             && !has_only_copy(world, i)
@@ -218,6 +233,34 @@ impl Disks {
             has_late_layouts: down_us > 0 && self.rng.random_bool(0.5),
         });
         world.plan(down_us, Happening::Start(i));
+    }
+
+    fn lose_unsynced_data(&mut self, world: &mut World, i: usize, down_us: u64) {
+        self.stop_with_loss(world, i);
+        world.slots[i].loss = Some(LossCause::Unsynced);
+        world.plan(down_us, Happening::Start(i));
+        world.count("unsynced data lost");
+    }
+
+    /// Corrupts a record, a Merkle leaf, and a dot clock or an acceptor row, each with some chance.
+    fn corrupt(&mut self, world: &mut World, i: usize, down_us: u64) {
+        world.lost_disks.insert(i);
+        if self.rng.random_bool(0.7) && world.corrupt_or_lose_record(i, Accident::Corruption) {
+            world.count("corrupt record");
+        }
+        if self.rng.random_bool(0.3) && world.corrupt_entry(i) {
+            world.count("corrupt entry of a tree");
+        }
+        let (family, prefix, name) = match self.rng.random_range(0..4) {
+            0 => (Family::Vnodes, "", "corrupt clock"),
+            1 => (Family::Meta, "acceptor/", "corrupt acceptor row"),
+            _ => return,
+        };
+        if world.crash_and_corrupt(i, family, prefix.as_bytes()) {
+            self.recovering = Some(i);
+            world.plan(down_us, Happening::Start(i));
+            world.count(name);
+        }
     }
 
     fn continue_contest(&mut self, world: &mut World, mut contest: Contest) {
@@ -273,7 +316,11 @@ impl Disks {
         }
         self.loss_at = world.now + self.rng.random_range(0..LOSS_GAP_US_MAX);
         let down_us = self.rng.random_range(0..DOWN_US_MAX);
-        self.replace(world, victim, down_us);
+        match self.mode {
+            Mode::Corrupted => self.corrupt(world, victim, down_us),
+            Mode::Unsynced => self.lose_unsynced_data(world, victim, down_us),
+            _ => self.replace(world, victim, down_us),
+        }
         if self.rng.random_bool(0.25) {
             let side = Vec::from_iter((0..NODES_MAX).map(|i| i == victim));
             world.network.split(&side);

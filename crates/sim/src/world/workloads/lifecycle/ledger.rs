@@ -92,7 +92,9 @@ impl Ledger {
         let is_linearizable = properties.is_some_and(|p| p.consistency.is_linearizable());
         let is_safe = |put: &&Sent<Op>| {
             let is_during_put = |loss: &Loss| (put.start..=put.end).contains(&loss.at);
-            is_linearizable || !world.losses.iter().any(is_during_put)
+            let disaster = world.disaster.as_ref();
+            disaster.is_none_or(|disaster| disaster.is_before(put.start))
+                && (is_linearizable || !world.losses.iter().any(is_during_put))
         };
         let puts = self
             .puts_from(incarnation.first)
@@ -205,7 +207,9 @@ impl Workload for Ledger {
             (Op::Create, Answer::Bucket(_)) if is_last => self.state = State::Created,
             (Op::Drop, Answer::Bucket(_)) => world.count("bucket dropped"),
             (Op::Get, answer) => {
-                if matches!(answer.of_key(), Ok(KeyAnswer::Absent)) {
+                let disaster = world.disaster.as_ref();
+                let must_exist = disaster.is_none_or(|disaster| disaster.is_before(sent.start));
+                if must_exist && matches!(answer.of_key(), Ok(KeyAnswer::Absent)) {
                     world.violations.push(format!(
                         "key {LEDGER}/{}: its put was acknowledged, but node {} finds no value at \
                          {}",

@@ -6,14 +6,15 @@
 //!
 //! - After the faults, the operator's last change is chosen and completes.
 //! - Before the faults, no planned change stops a linearizable bucket ([`Outage`]).
+//! - If a seed ends with the permanent loss of several nodes, a forced change restores service.
 
 mod disks;
 mod ledger;
 mod outage;
 mod plans;
 
-use self::disks::Disks;
 pub(in crate::world) use self::disks::Replaced;
+use self::disks::{Disks, Mode};
 pub(super) use self::ledger::Ledger;
 pub(super) use self::outage::Outage;
 use self::plans::Planner;
@@ -35,6 +36,8 @@ const POLL_US: u64 = 100_000;
 const CHANGE_GAP_US_MAX: u64 = 700_000;
 /// How long the operator pauses a layout change, in microseconds. An [`Outage`] shows by then.
 const PAUSE_US: u64 = 5_000_000;
+/// The earliest time of a disaster, in microseconds after the operator's start.
+const DISASTER_US_MIN: u64 = 20_000_000;
 /// Maximum time after healing until the last layout is chosen, in microseconds.
 const APPLY_US_MAX: u64 = 60_000_000;
 
@@ -65,7 +68,12 @@ fn members_of(layout: &Layout) -> Vec<usize> {
 
 impl World {
     /// Sets the limits of a seed, and removes the nodes that are not admitted yet.
-    pub(in crate::world) fn prepare_lifecycle(&mut self) {
+    pub(in crate::world) fn prepare_lifecycle(&mut self, seed: u64) {
+        match Disks::new(seed).mode() {
+            Mode::Corrupted => self.possible_accidents.push(Accident::Corruption),
+            Mode::Unsynced => self.faults.os_durability = true,
+            _ => {}
+        }
         let founders = members_of(&self.first_layout);
         self.gone = (0..NODES_MAX).filter(|i| !founders.contains(i)).collect();
         // A set may have a single replica.
@@ -122,6 +130,7 @@ pub(super) struct Operator {
     began_at: Option<u64>,
     /// How long the operator works before the faults begin, in microseconds.
     calm_us: u64,
+    has_disaster: bool,
     change_at: u64,
     resume_at: u64,
 }
@@ -139,6 +148,7 @@ impl Operator {
             faults: None,
             began_at: None,
             calm_us: rng.random_range(0..CALM_US_MAX),
+            has_disaster: seed % 8 == 5,
             change_at: 0,
             resume_at: 0,
             rng,
@@ -148,9 +158,21 @@ impl Operator {
     fn note_newest_layout(&mut self, world: &mut World) {
         let layouts = world.running().map(|node| node.layouts().newest());
         let newest = layouts.max_by_key(|layout| layout.version());
-        if let Some(newest) = newest.filter(|layout| layout.version() > self.newest.version()) {
-            self.newest = newest.clone();
-            self.planner.note_chosen(&self.newest);
+        match newest {
+            Some(newest) if newest.version() > self.newest.version() => {
+                self.newest = newest.clone();
+                self.planner.note_chosen(&self.newest);
+            }
+            // The only node that had learned a chosen layout has lost its disk. Paxos must choose
+            // the same layout again, whatever the operator proposes.
+            Some(newest)
+                if newest.version() < self.newest.version() && world.all_installed_run() =>
+            {
+                self.newest = newest.clone();
+                self.propose(world.now, plans::reweight(newest, members_of(newest)[0]));
+                world.count("chosen layout forgotten");
+            }
+            _ => {}
         }
         let version = self.newest.version();
         self.pending
@@ -257,11 +279,14 @@ impl Operator {
         self.stop_removed_nodes(world);
         self.resume_change(world);
         self.disks.step(world, &self.newest);
-        if self.faults.is_none() || self.disks.is_busy() {
+        let is_corrupt = world.may_corrupt() && !world.lost_disks.is_empty();
+        if self.faults.is_none() || self.disks.is_busy() || is_corrupt {
             world.calm_from = world.now + CALM_AFTER_US;
         }
         if let Some(version) = self.disks.contested_version() {
             self.abandoned_version = version;
+        } else if self.has_disaster && elapsed_us >= DISASTER_US_MIN && self.rng.random_bool(0.05) {
+            self.planner.draw_disaster(world, &self.newest, &self.disks);
         } else if self.pending.is_some() {
             self.change_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
         } else if self.change_at <= world.now {
@@ -288,6 +313,15 @@ impl Workload for Operator {
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
+        if world.disaster.is_some() {
+            (self.pending, world.calm_from) = (None, u64::MAX);
+            if !world.healing {
+                self.resume_change(world);
+                world.force_layout();
+                world.plan(disaster::FORCE_EVERY_US, Happening::Begin(CALLERS, client));
+            }
+            return;
+        }
         self.note_newest_layout(world);
         if !world.healing && !world.needs(Need::TimeToCreate) {
             let began_at = *self.began_at.get_or_insert(world.now);

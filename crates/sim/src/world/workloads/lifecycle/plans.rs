@@ -1,5 +1,6 @@
 //! Draws the operator's layout changes, and starts the nodes that they admit.
 
+use quorate_protocol::LifecycleState;
 use quorate_ring::{Alteration, Partition, Replication};
 
 use super::*;
@@ -80,11 +81,14 @@ fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayout) -> bool {
     } else {
         1
     };
+    // Corruption stays unnoticed for a while, so the corrupt copy must not become the only one.
+    let copies_min = if world.may_corrupt() { 2 } else { 1 };
+    let keeps_copies = |set| {
+        let [old, new] = [newest, &next].map(|layout| layout.primaries(Partition(0), set).len());
+        new >= old.clamp(1, copies_min)
+    };
     let sets = world.replica_sets();
-    (fewest..=MEMBERS_MAX).contains(&apply.nodes.len())
-        && sets
-            .iter()
-            .all(|set| !next.primaries(Partition(0), set).is_empty())
+    (fewest..=MEMBERS_MAX).contains(&apply.nodes.len()) && sets.iter().all(keeps_copies)
 }
 
 impl Planner {
@@ -195,6 +199,37 @@ impl Planner {
             regions: (set.is_linearizable || !has_all).then_some(regions),
         };
         Some(Alteration { set, to })
+    }
+
+    /// Destroys any number of members, but spares an intact one. A region that loses all its nodes
+    /// gets a new one. Does nothing if the drawn disaster is impossible.
+    pub(super) fn draw_disaster(&mut self, world: &mut World, newest: &Layout, disks: &Disks) {
+        let members = members_of(newest);
+        let count = self.rng.random_range(1..=members.len());
+        let lost = BTreeSet::from_iter(members.choose_multiple(&mut self.rng, count).copied());
+        let mut survivors = newest.nodes().to_vec();
+        survivors.retain(|node| !lost.contains(&(node.id.0 as usize)));
+        let is_intact = |spec: &NodeSpec| {
+            let node = world.slots[spec.id.0 as usize].node.as_ref();
+            node.is_some_and(|node| {
+                node.state() == LifecycleState::Active && node.layouts().newest() == newest
+            })
+        };
+        let mut lost_regions = Vec::from_iter(newest.regions());
+        lost_regions.retain(|region| survivors.iter().all(|node| node.region != *region));
+        let successors = lost_regions.iter();
+        let successors = Vec::from_iter(successors.flat_map(|r| self.new_nodes(world, r, 1)));
+        if !survivors.iter().any(is_intact) || successors.len() < lost_regions.len() {
+            return;
+        }
+        if !lost_regions.is_empty() {
+            world.count("region lost");
+        }
+        if disks.recovering().is_some() {
+            world.count("disaster during a recovery");
+        }
+        world.destroy_nodes(lost, disks.recovering().as_slice());
+        admit(world, &next_layout(newest, successors));
     }
 
     /// Draws a node whose loss needs no `--accept-loss`, and starts its successor. Returns the node

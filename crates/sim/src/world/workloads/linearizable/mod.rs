@@ -289,7 +289,7 @@ impl Linearizable {
         let task = self.tasks[client].take();
         let task = task.unwrap_or_else(|| self.draw_task(world));
         let last = &self.objects[self.current[task.slot]];
-        if last.is_full() {
+        if last.is_full() || (last.is_voided && !world.has_lost_members()) {
             let next = Object::new(last.purpose, self.objects.len());
             self.current[task.slot] = self.objects.len();
             self.objects.push(next);
@@ -364,7 +364,9 @@ impl Linearizable {
         object.history[id].end = world.now;
         match answer {
             Some(answer) if pending.attempts == 1 => {
-                if let Err(why) = object.record(id, &pending.request, answer) {
+                if let Err(why) = object.record(id, &pending.request, answer)
+                    && !object.is_voided
+                {
                     world.violations.push(object.violation(&why));
                 }
             }
@@ -451,6 +453,11 @@ impl Workload for Linearizable {
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
+        if world.disaster.is_some() && world.has_lost_members() {
+            self.objects
+                .iter_mut()
+                .for_each(|object| object.is_voided = true);
+        }
         self.has_ended |= world.healing || self.ends_at.is_some_and(|at| at <= world.now);
         if self.has_ended {
             return;
@@ -502,7 +509,9 @@ impl Workload for Linearizable {
     }
 
     fn on_delivery(&mut self, world: &mut World, from: usize, to: usize, message: &mut Message) {
-        self.proposals.check(world, from, to, message);
+        if world.disaster.is_none() {
+            self.proposals.check(world, from, to, message);
+        }
         self.proposals.mutate(world, from, to, message);
     }
 

@@ -99,6 +99,8 @@ pub(super) struct Object {
     /// The buckets and the keys.
     pub(super) keys: Vec<(String, String)>,
     pub(super) history: Vec<Op>,
+    /// Whether a forced change has voided its guarantees. It must only become readable again.
+    pub(super) is_voided: bool,
     /// All clients share these, so that their conditions compete. The latest is last.
     seen: Vec<Seen>,
 }
@@ -170,6 +172,7 @@ impl Object {
             purpose,
             keys: keys.collect(),
             history: Vec::new(),
+            is_voided: false,
             seen: vec![Seen::default()],
         }
     }
@@ -435,6 +438,9 @@ impl Object {
             let mut answers = (0..READS_AT_REST_MAX).map(|_| world.ask_and_wait(request.clone()));
             let answer = answers.find(|answer| matches!(answer, Some(Answer::Keys(_))));
             let answer = answer.flatten().ok_or("at rest, all reads fail")?;
+            if self.is_voided {
+                return Ok(());
+            }
             self.history.push(Op {
                 start,
                 end: world.now,

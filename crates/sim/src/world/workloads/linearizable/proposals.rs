@@ -1,7 +1,8 @@
 //! Watches the messages of Paxos: checks that only chosen entries are merged (rule L8), and applies
 //! the mutants of linearizable buckets.
 
-use quorate_protocol::{AcceptorRow, KeyChange, Phase, Proposal, Vote};
+use quorate_protocol::{AcceptorRow, KeyChange, Phase, Proposal, VnodeId, Vote};
+use quorate_ring::{ReplicaSet, ReplicaSetId};
 
 use super::objects::bucket_of;
 use super::*;
@@ -19,8 +20,12 @@ pub(super) struct Proposals {
     /// The nodes that have sent or received each value in an `Accept`. No other node has voted for
     /// it.
     voters: BTreeMap<Dot, BTreeSet<usize>>,
+    /// The smallest majority that may have chosen each value. Layout changes alter it.
+    majorities: BTreeMap<Dot, usize>,
     /// The values of the last message. They are checked after the node has handled it.
     unchosen: Vec<Unchosen>,
+    /// The replica sets of all buckets so far.
+    sets: BTreeMap<ReplicaSetId, ReplicaSet>,
     /// The requests whose rejections a mutant turns into votes, with their senders.
     unrejectable: BTreeSet<(usize, RequestId)>,
 }
@@ -45,6 +50,21 @@ impl Unchosen {
 }
 
 impl Proposals {
+    /// The smallest majority of a vnode in any layout that these two nodes use.
+    fn majority(&mut self, world: &World, from: usize, to: usize, vnode: VnodeId) -> usize {
+        if !self.sets.contains_key(&vnode.set) {
+            let sets = world.replica_sets().into_iter();
+            self.sets.extend(sets.map(|set| (set.id(), set)));
+        }
+        let Some(set) = self.sets.get(&vnode.set) else {
+            return 1;
+        };
+        let nodes = [from, to].map(|i| world.slots[i].node.as_ref());
+        let layouts = nodes.iter().flatten().flat_map(|node| node.layouts().all());
+        let replicas = layouts.map(|layout| layout.primaries(vnode.partition, set).len());
+        replicas.min().unwrap_or(0) / 2 + 1
+    }
+
     /// Checks a message that is about to be delivered, and the effect of the one before.
     pub(super) fn check(&mut self, world: &mut World, from: usize, to: usize, message: &Message) {
         for value in std::mem::take(&mut self.unchosen) {
@@ -58,10 +78,13 @@ impl Proposals {
         let Message::Replica(_, _, ReplicaRequest::Consensus(asked)) = message else {
             return;
         };
-        let majority = world.n / 2 + 1;
+        let majority = self.majority(world, from, to, asked.vnode);
         let chosen: usize = asked.chosen().iter().map(|e| e.changes.len()).sum();
         for (at, change) in asked.changes().enumerate() {
             for dot in dots_of(&change.record) {
+                let smallest = self.majorities.entry(dot).or_insert(majority);
+                *smallest = majority.min(*smallest);
+                let majority = *smallest;
                 let voters = self.voters.entry(dot).or_default();
                 voters.insert(from);
                 if at < chosen && voters.len() < majority {
