@@ -135,6 +135,25 @@ fn the_status_and_the_log_follow_the_recovery_of_a_replaced_disk() {
     assert!(wait_until(BOUND, || has_key(&cluster)));
 }
 
+#[test]
+#[ignore = "slow"]
+fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
+    let mut cluster = start();
+    let plan = "cluster plan --dead node-3";
+    cluster.kill_node(3);
+    assert!(!run(&cluster, 0, plan).contains("--accept-loss"));
+
+    cluster.kill_node(2);
+    fs::remove_dir_all(cluster.data_dir(2)).expect("the disk is lost");
+    cluster.start_node(2);
+    await_status(&cluster, "node-2 has lost state");
+    let plan = run(&cluster, 0, plan);
+    assert_says(&plan, "node-2 may have lost state");
+    let mut lines = plan.lines();
+    let apply = lines.find_map(|line| line.strip_prefix("Do it with: quorate "));
+    run(&cluster, 0, apply.expect("a command"));
+}
+
 /// The new node does not run yet, so the first one has no other clock to compare its own with.
 #[test]
 #[ignore = "slow"]

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_protocol::{
-    ApplyLayout, Coverage, KnownLayouts, LayoutChange, ProposedLayout, last_region_text,
+    ApplyLayout, ClusterStatus, Coverage, KnownLayouts, LayoutChange, LifecycleState,
+    ProposedLayout, last_region_text,
 };
 use quorate_report::Machines;
 use quorate_ring::{Layout, Losses, NodeId};
@@ -71,6 +72,33 @@ pub(super) async fn last_regions(
         ));
     }
     Ok(words)
+}
+
+/// Returns a warning if the removal of dead nodes has a majority only with unrecovered votes, which
+/// count only in a forced change.
+pub(super) fn unrecovered_voters(
+    current: &Layout,
+    apply: &ApplyLayout,
+    status: &ClusterStatus,
+) -> Option<String> {
+    let is_unrecovered = |id: NodeId| {
+        let mut nodes = status.nodes.iter();
+        nodes.any(|node| node.id == id.0 && node.maintenance.state != LifecycleState::Active)
+    };
+    let members = current.nodes();
+    let remaining = members.iter().filter(|node| !apply.dead.contains(&node.id));
+    let (unrecovered, voters): (Vec<_>, Vec<_>) =
+        remaining.partition(|node| is_unrecovered(node.id));
+    if apply.dead.is_empty() || unrecovered.is_empty() || voters.len() > members.len() / 2 {
+        return None;
+    }
+    let names = Vec::from_iter(unrecovered.iter().map(|node| node.name.as_str()));
+    Some(format!(
+        "Too few nodes can vote on the layout, because {} may have lost state. The change needs \
+         --accept-loss, which may discard an earlier layout change. Never start the dead nodes \
+         again.",
+        Machines::of(members).names(&names).join(", ")
+    ))
 }
 
 /// Returns warnings about lost data, for the operator who is about to apply the layout.

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::cleanups::unfinished_cleanups;
 use super::disk_space::too_little_space;
-use super::losses::{describe_losses, last_regions, losses};
+use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
 use super::machines::{describe, silent};
 use super::set_plan::{SetPlan, Transition, set_concerns, sets_text};
 use super::staged::{DirectChanges, Staged};
@@ -182,9 +182,12 @@ pub(super) async fn planned(
     concerns.extend(obstacles.iter().cloned());
     let losses = losses(&known, &apply);
     let left = current.nodes().len() - apply.dead.len();
-    let is_forced = !losses.is_none() || left <= current.nodes().len() / 2;
+    let mut is_forced = !losses.is_none() || left <= current.nodes().len() / 2;
     if is_forced {
         concerns.extend(describe_losses(&current, &apply, losses));
+    } else if let Some(warning) = unrecovered_voters(&current, &apply, &status) {
+        concerns.push(warning);
+        is_forced = true;
     }
     let told = as_bytes(&apply)?;
     let plan = blake3::hash(&told).to_hex()[..8].to_owned();
