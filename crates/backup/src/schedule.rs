@@ -28,6 +28,14 @@ const CLOCKS_DIFFER_MS: u64 = 60_000;
 /// How long a node reports that the latest backup is gone.
 const REPORTS_FOR: Duration = Duration::from_secs(24 * 3600);
 
+/// The pauses after consecutive partial backups. After the last one, the normal interval applies
+/// until a backup is complete, because a bucket may fail permanently and each retry scans all keys.
+const RETRY_PAUSES: [Duration; 3] = [
+    Duration::from_secs(300),
+    Duration::from_secs(600),
+    Duration::from_secs(1_200),
+];
+
 /// How many missing buckets a warning names.
 const NAMED_MAX: usize = 5;
 
@@ -55,6 +63,8 @@ struct LatestBackup {
     backup: Option<(u64, u64)>,
     /// The buckets that it lacks.
     missing: Vec<String>,
+    /// If it is partial, the number of the first in this series of partial backups.
+    first_partial: Option<u64>,
     /// When it began, by the clock that never jumps. It may have begun before that clock.
     age: Duration,
     aged_at: Duration,
@@ -118,7 +128,9 @@ impl Schedule {
             .seen
             .as_ref()
             .map_or(Duration::ZERO, |seen| seen.age_at(now));
-        if let Some(wait) = (self.interval + stagger).checked_sub(age)
+        let retry_age = latest.as_ref().and_then(|latest| self.retry_age(latest));
+        let due_age = retry_age.unwrap_or(self.interval).min(self.interval);
+        if let Some(wait) = (due_age + stagger).checked_sub(age)
             && !wait.is_zero()
         {
             return Ok(Next::Due(wait));
@@ -136,6 +148,15 @@ impl Schedule {
         } else {
             Next::UnderWay(wait)
         })
+    }
+
+    /// The age at which the latest backup is retried. `None` if it is complete, or if no retries
+    /// are left. The retries of all nodes count.
+    fn retry_age(&self, latest: &Manifest) -> Option<Duration> {
+        let first_partial = self.seen.as_ref()?.first_partial?;
+        let retries = usize::try_from(latest.number.checked_sub(first_partial)?).ok()?;
+        let took_ms = latest.finished_ms.saturating_sub(latest.started_ms);
+        Some(Duration::from_millis(took_ms) + *RETRY_PAUSES.get(retries)?)
     }
 
     /// Remembers the latest backup.
@@ -156,6 +177,8 @@ impl Schedule {
         {
             self.gone = Some((timestamp_text(started_ms), now));
         }
+        let first_partial = before.as_ref().and_then(|before| before.first_partial);
+        let partial = latest.filter(|latest| latest.is_partial());
         let age = match latest {
             // One is due.
             None => self.interval,
@@ -176,6 +199,7 @@ impl Schedule {
         self.seen = Some(LatestBackup {
             backup,
             missing: latest.map_or_else(Vec::new, |latest| latest.missing.clone()),
+            first_partial: partial.map(|latest| first_partial.unwrap_or(latest.number)),
             age,
             aged_at: now,
             looked_at: now,

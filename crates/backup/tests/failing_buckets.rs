@@ -317,6 +317,31 @@ async fn every_schedule_warns_until_the_latest_backup_is_complete() {
 }
 
 #[tokio::test]
+async fn partial_backups_are_retried_three_times_in_a_row() {
+    let cluster = Cluster::start(1);
+    let healthy = cluster.client();
+    put_into(&healthy, &["a", "z"]).await;
+    let (to, failing) = (Destination::new(), without(&healthy, &["a"]));
+    let mut schedule = Schedule::new(Duration::from_secs(3_600), None);
+    for (client, minutes) in [
+        (&failing, 5),
+        (&failing, 10),
+        (&failing, 20),
+        (&failing, 60),
+        (&failing, 60),
+        (&healthy, 60),
+        (&failing, 5),
+    ] {
+        let id = to.back_up(client).await.cluster;
+        let next = schedule.look(&to.repository, &id, Duration::ZERO).await;
+        assert!(
+            matches!(next, Ok(Next::Due(wait)) if wait.as_secs() == minutes * 60),
+            "{next:?} instead of {minutes} min"
+        );
+    }
+}
+
+#[tokio::test]
 async fn credentials_come_from_the_latest_backup_that_has_them() {
     let (old, new) = (Cluster::start(1), Cluster::start(1));
     let (old, new) = (old.client(), new.client());
