@@ -26,6 +26,7 @@ mod exclusive;
 mod explicit_buckets;
 mod faults;
 mod followers;
+mod founding;
 mod fsync;
 mod gateway;
 mod gossip;

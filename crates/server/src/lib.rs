@@ -45,7 +45,7 @@ pub use config::{
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, Distance, REDIS_PORT};
 pub use host::addresses::{host_of, is_loopback};
-pub use host::start_marker::StartMarker;
+pub use host::start_marker::{StartMarker, StartOutcome};
 pub use quorate_transport::check_reachable;
 pub use run::node::{NodeFailure, RunningNode};
 pub use run::nodes::{NodeStartError, RunningNodes};
@@ -55,5 +55,6 @@ pub use setup::admit::{
     AdmitOptions, MachineFiles, admit, admit_machine, admitted, issue, issue_client, prepare,
 };
 pub use setup::files::{InitError, NodeFiles};
+pub use setup::founding::founding_evidence;
 pub use setup::init::{InitOptions, InitReport, init, init_at};
 pub use setup::members::Membership;

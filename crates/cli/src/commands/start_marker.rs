@@ -2,13 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use quorate_server::{NodeConfig, StartMarker};
+use quorate_server::{NodeConfig, StartMarker, StartOutcome, founding_evidence};
 use serde_json::json;
 
 use super::server::environment;
 use crate::failure::Failure;
 use crate::output::{self, Format};
+
+/// A node responds within a second, or within three seconds of its start.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Found a new cluster whose nodes start with empty data directories
 ///
@@ -16,13 +22,18 @@ use crate::output::{self, Format};
 /// this once, on the machine of one node and as the node's user, before or after the node's start.
 /// It is not needed if the nodes use the data directories that `quorate init` created.
 ///
-/// Never run it while any node still has data of the cluster: the cluster would split. A node that
-/// knows of such data ignores the command.
+/// Never run it while any node still has data of the cluster: the cluster would split. The command
+/// fails if local files or a reachable peer show that the cluster exists.
 #[derive(clap::Args)]
 pub(crate) struct Found {
     /// The node's configuration
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
+
+    /// Found the cluster again although local files show that it exists. Use this only if all nodes
+    /// have lost their data
+    #[arg(long)]
+    force: bool,
 }
 
 /// Let a restored node serve although no intact peer exists
@@ -30,7 +41,7 @@ pub(crate) struct Found {
 /// A node with a restored data directory waits for a peer that has its original one. If there is
 /// none, as in a cluster of one node, run this on the machine of the node with the newest copy, as
 /// the node's user. The node then takes its own layout and buckets for the current ones, and the
-/// other nodes follow. No data is deleted. A node that does not wait ignores the command.
+/// other nodes follow. No data is deleted. The command fails if the node is not waiting for it.
 #[derive(clap::Args)]
 pub(crate) struct ForceStart {
     /// The node's configuration
@@ -40,42 +51,74 @@ pub(crate) struct ForceStart {
 
 impl Found {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        write(
-            &self.config,
-            StartMarker::Found,
-            "found the cluster",
-            format,
-        )
+        let node = first_node(&self.config)?;
+        if !self.force
+            && let Some(file) = founding_evidence(&node).map_err(Failure::new)?
+        {
+            return Err(Failure::new(format!(
+                "the cluster already exists, according to {}; founding it again could split it. \
+                 Start the other nodes or, only if all nodes have lost their data, add --force",
+                file.display()
+            )));
+        }
+        submit(&node, StartMarker::Found, "founded the cluster", format)
     }
 }
 
 impl ForceStart {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        write(
-            &self.config,
-            StartMarker::ForceStart,
-            "start without an intact peer",
-            format,
-        )
+        let node = first_node(&self.config)?;
+        let success = "started without an intact peer";
+        submit(&node, StartMarker::ForceStart, success, format)
     }
 }
 
-/// Writes the marker for the first node of a configuration. Its neighbours follow it.
-fn write(path: &Path, marker: StartMarker, action: &str, format: Format) -> Result<(), Failure> {
+/// The first node of a configuration. Its neighbours follow it.
+fn first_node(path: &Path) -> Result<NodeConfig, Failure> {
     let nodes = NodeConfig::load_all(path, environment(), BTreeMap::new());
-    let node = nodes.map_err(Failure::new)?.remove(0);
-    marker.write(&node.data_dir).map_err(|error| {
+    Ok(nodes.map_err(Failure::new)?.remove(0))
+}
+
+/// Writes the marker, and reports the node's response.
+fn submit(
+    node: &NodeConfig,
+    marker: StartMarker,
+    success: &str,
+    format: Format,
+) -> Result<(), Failure> {
+    let (name, dir) = (&node.name, &node.data_dir);
+    let outcome = marker.write(dir).and_then(|()| await_outcome(dir));
+    let outcome = outcome.map_err(|error| {
         Failure::new(format!(
-            "cannot write to the data directory {}: {error}; run this on the node's machine, as \
-             the node's user",
-            node.data_dir.display()
+            "cannot access the data directory {}: {error}; run this on the node's machine, as the \
+             node's user",
+            dir.display()
         ))
     })?;
-    let name = &node.name;
+    let (outcome, text) = match outcome {
+        StartOutcome::Accepted => ("accepted", success),
+        StartOutcome::Pending => (
+            "pending",
+            "has not responded; the command is pending, and the node logs the result once it runs",
+        ),
+        StartOutcome::Rejected(reason) => {
+            let message = format!("{name} rejected the command, because {reason}");
+            return Err(Failure::new(message));
+        }
+    };
     match format {
-        Format::Json => output::json(&json!({ "name": name, "data_dir": node.data_dir })),
-        Format::Table => output::line(&format!(
-            "{name} is asked to {action}; its log shows the result once it runs"
-        )),
+        Format::Json => output::json(&json!({ "name": name, "data_dir": dir, "outcome": outcome })),
+        Format::Table => output::line(&format!("{name} {text}")),
+    }
+}
+
+/// Waits even if the node is not running, because its service may have just been started.
+fn await_outcome(data_dir: &Path) -> io::Result<StartOutcome> {
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    loop {
+        match StartMarker::outcome(data_dir)? {
+            StartOutcome::Pending if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
+            outcome => return Ok(outcome),
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! The file `START` in a data directory, which lets a node start without an intact peer.
 //!
-//! The node deletes the file once it has acted on it. The file names the inode and the creation
-//! time of its directory, so a copy is invalid. Otherwise a copy of the files of `quorate init`
-//! could found the cluster a second time, years later.
+//! The node deletes the file once it has acted on it, or replaces it with the reason for a
+//! rejection. The file names the inode and the creation time of its directory, so a copy is
+//! invalid. Otherwise a copy of the files of `quorate init` could found the cluster a second time.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -11,6 +11,19 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use quorate_rocks::START_FILE;
+
+const REJECTED_PREFIX: &str = "rejected: ";
+
+/// What a node has done with a [`StartMarker`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StartOutcome {
+    /// Nothing yet. The node may be stopped.
+    Pending,
+    /// The node has carried out the command, and the result is on disk.
+    Accepted,
+    /// The node has rejected the command, for this reason.
+    Rejected(String),
+}
 
 /// The reason why a node may start without an intact peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,6 +50,29 @@ impl StartMarker {
         let mut file = File::create(data_dir.join(START_FILE))?;
         file.write_all(self.line(data_dir)?.as_bytes())?;
         file.sync_all()?;
+        File::open(data_dir)?.sync_all()
+    }
+
+    /// The outcome of the marker that was last written into a data directory.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn outcome(data_dir: &Path) -> io::Result<StartOutcome> {
+        match fs::read_to_string(data_dir.join(START_FILE)) {
+            Ok(text) => Ok(match text.strip_prefix(REJECTED_PREFIX) {
+                Some(reason) => StartOutcome::Rejected(reason.trim_end().to_owned()),
+                None => StartOutcome::Pending,
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StartOutcome::Accepted),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces the marker of a data directory with a rejection, atomically and durably.
+    pub(crate) fn reject(data_dir: &Path, reason: &str) -> io::Result<()> {
+        let mut draft = tempfile::NamedTempFile::new_in(data_dir)?;
+        writeln!(draft, "{REJECTED_PREFIX}{reason}")?;
+        draft.persist(data_dir.join(START_FILE))?;
         File::open(data_dir)?.sync_all()
     }
 

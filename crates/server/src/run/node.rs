@@ -665,6 +665,7 @@ async fn serve(
         endpoint: endpoint.clone(),
         queued_bytes_max: 2 * (tuning.max_queued + tuning.connection_window),
         data_dir: config.data_dir.clone(),
+        layout_file: config.layout.clone(),
         marker,
         failed: Some(failed),
         certificates,

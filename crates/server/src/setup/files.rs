@@ -10,6 +10,7 @@
 //!   DIR/node-1.toml        the first node's configuration, which refers to these files:
 //!   DIR/node-1/ca.pem, layout.json, node.json, node.key, node.pem, secret
 //!   DIR/node-1/data/       its data; `init` creates it with a founding marker
+//!   DIR/node-1/FOUNDED     written by the node once the cluster exists
 //!   DIR/client.toml, client/ca.pem, client.pem, client.key
 //! ```
 //!

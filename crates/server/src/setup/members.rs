@@ -17,7 +17,7 @@ use toml::Spanned;
 use super::files::{InitError, io_error, read_json};
 use crate::host::addresses::is_loopback;
 
-const FILE: &str = "members.json";
+pub(super) const FILE: &str = "members.json";
 
 /// The latest known membership of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -2,5 +2,6 @@
 
 pub(crate) mod admit;
 pub(crate) mod files;
+pub(crate) mod founding;
 pub(crate) mod init;
 pub(crate) mod members;

@@ -7,6 +7,7 @@ use quorate_protocol::LifecycleState;
 
 use super::Driver;
 use crate::host::start_marker::StartMarker;
+use crate::setup::founding;
 
 /// A normal start passes through several states within this time, so they are not logged.
 const START_TIME: Duration = Duration::from_secs(2);
@@ -18,12 +19,17 @@ pub(super) struct LifecycleLog {
     logged: String,
     /// The marker that the node has handled, and that stays until the result is on disk.
     handled: Option<StartMarker>,
+    /// The reason why the node has rejected that marker, if it has.
+    rejection: Option<String>,
+    /// Whether the node has tried to record that the cluster exists.
+    has_recorded_founding: bool,
 }
 
 impl Driver {
     /// Call this once a second.
     pub(super) fn check_lifecycle(&mut self, uptime: Duration) {
-        self.handle_start_marker();
+        self.handle_start_marker(uptime);
+        self.record_founding();
         let state = self.node.state();
         let line = self.node.describe_state();
         if line == self.lifecycle.logged || (uptime < START_TIME && state != LifecycleState::Active)
@@ -39,11 +45,29 @@ impl Driver {
         self.lifecycle.logged = line;
     }
 
-    fn handle_start_marker(&mut self) {
+    fn record_founding(&mut self) {
+        if self.lifecycle.has_recorded_founding || self.node.state() == LifecycleState::Waiting {
+            return;
+        }
+        self.lifecycle.has_recorded_founding = true;
+        let cluster = self.node.described_layout().cluster();
+        // A read-only configuration directory is valid, so this is no warning.
+        if let Err(error) = founding::record(&self.config.layout_file, cluster) {
+            let node = &self.config.name;
+            tracing::info!(node, %error, "cannot write FOUNDED beside the layout file");
+        }
+    }
+
+    fn handle_start_marker(&mut self, uptime: Duration) {
         let Some(marker) = StartMarker::read(&self.config.data_dir) else {
             return;
         };
+        // An intact peer makes the node reject the command, but needs time to connect.
+        if marker != StartMarker::Init && uptime < START_TIME {
+            return;
+        }
         if self.lifecycle.handled.replace(marker) != Some(marker) {
+            self.lifecycle.rejection = None;
             let node = self.config.name.clone();
             match (marker, self.node.awaited_command()) {
                 // The node got this marker with its configuration.
@@ -58,11 +82,17 @@ impl Driver {
                 }
                 _ => {
                     let state = self.node.describe_state();
-                    tracing::warn!(node, command = ?marker, "ignoring the command; {state}");
+                    tracing::warn!(node, command = ?marker, "rejecting the command; {state}");
+                    self.lifecycle.rejection = Some(state);
                 }
             }
         }
-        if self.node.is_lifecycle_durable() && StartMarker::remove(&self.config.data_dir).is_ok() {
+        let dir = &self.config.data_dir;
+        let is_reported = match &self.lifecycle.rejection {
+            Some(reason) => StartMarker::reject(dir, reason).is_ok(),
+            None => self.node.is_lifecycle_durable() && StartMarker::remove(dir).is_ok(),
+        };
+        if is_reported {
             self.lifecycle.handled = None;
         }
     }

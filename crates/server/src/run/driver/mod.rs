@@ -133,6 +133,8 @@ pub(crate) struct DriverConfig {
     pub(crate) queued_bytes_max: usize,
     /// The node's data directory.
     pub(crate) data_dir: PathBuf,
+    /// The file with the node's first layout.
+    pub(crate) layout_file: PathBuf,
     /// Records in the data directory whether the node was shut down cleanly.
     pub(crate) marker: ShutdownMarker,
     /// Notified once if the database fails with a transient error. The node is then asked to open

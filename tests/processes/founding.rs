@@ -1,0 +1,82 @@
+//! `quorate found` and `quorate force-start` in a cluster that already exists.
+
+use std::fs;
+use std::path::PathBuf;
+
+use quorate_tests::judgement::BOUND;
+use quorate_tests::{Cluster, quorate_command, wait_until};
+
+use crate::common::{assert_says, run};
+
+/// Runs a command with the configuration of node 1, and returns its output.
+fn at_node(cluster: &Cluster, code: i32, line: &str) -> String {
+    let mut command = quorate_command();
+    command.args(line.split(' '));
+    command.arg("--config").arg(cluster.node_config(1));
+    let done = quorate_tests::run(&mut command).expect(code);
+    format!("{}{}", done.text(), done.stderr)
+}
+
+fn record(cluster: &Cluster) -> PathBuf {
+    cluster.data_dir(1).with_file_name("FOUNDED")
+}
+
+fn start(nodes: u16) -> Cluster {
+    let mut cluster = Cluster::init_as(nodes, 0, &["--partitions", "16"]);
+    cluster.start_all();
+    let is_recorded = || fs::read(record(&cluster)).is_ok_and(|id| !id.is_empty());
+    assert!(wait_until(BOUND, is_recorded));
+    cluster
+}
+
+fn wipe(cluster: &mut Cluster) {
+    cluster.kill_node(1);
+    fs::remove_dir_all(cluster.data_dir(1)).expect("the disk is lost");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_fail_if_the_node_rejects_them() {
+    let cluster = start(1);
+    for command in ["force-start", "force-start", "found --force"] {
+        let error = at_node(&cluster, 1, command);
+        assert_says(&error, "rejected the command, because its state is active");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_wiped_founder_founds_the_cluster_again_only_with_force() {
+    let mut cluster = start(1);
+    wipe(&mut cluster);
+    cluster.start_node(1);
+    assert_says(&at_node(&cluster, 1, "found"), "already exists");
+    assert_says(&at_node(&cluster, 1, "force-start"), "state is waiting");
+    assert_says(&at_node(&cluster, 0, "found --force"), "node-1 founded");
+    cluster.await_all();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_recorded_layout_change_prevents_founding() {
+    let mut cluster = start(1);
+    run(&cluster, 0, "cluster weight node-1 2");
+    run(&cluster, 0, "cluster apply --version 2");
+    wipe(&mut cluster);
+    fs::remove_file(record(&cluster)).expect("removed");
+    assert_says(&at_node(&cluster, 1, "found"), "members.json");
+}
+
+/// A record of another cluster is no evidence, so only the peers prevent this founding.
+#[test]
+#[ignore = "slow"]
+fn an_intact_peer_prevents_a_founding_that_was_requested_before_the_start() {
+    let mut cluster = start(3);
+    wipe(&mut cluster);
+    fs::write(record(&cluster), "another cluster").expect("written");
+    assert_says(&at_node(&cluster, 0, "found"), "pending");
+    cluster.start_node(1);
+    let node = cluster.node(1);
+    let is_rejected = wait_until(BOUND, || node.log().contains("rejecting the command"));
+    assert!(is_rejected, "{}", node.log());
+}
