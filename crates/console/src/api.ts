@@ -80,6 +80,14 @@ export interface Overview {
   notes: string[];
   regions: { name: string; nodes: number; state: string; unreachable_s?: number | null }[];
   links: RegionLink[];
+  /** Which requests fail now. Null if the node has not returned its layouts. */
+  availability?: { partitions: number; outages: Outage[]; can_change_layout: boolean } | null;
+}
+
+/** The numbers of partitions in which requests for a group of buckets fail. */
+export interface Outage {
+  failing_reads: number;
+  failing_writes: number;
 }
 
 export interface Layout {

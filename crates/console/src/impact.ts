@@ -10,7 +10,24 @@ export interface Impact {
   detail: string;
 }
 
+/** The reported availability takes precedence, because a node that is up may be unable to serve or vote. */
 export function impactOf(overview: Overview, layout: Layout | undefined): Impact {
+  const impact = impactOfNodes(overview, layout);
+  if (!overview.availability) return impact;
+  const { outages, partitions, can_change_layout } = overview.availability;
+  const areAllUp = impact.level === "ok";
+  if (outages.length === 0) {
+    if (can_change_layout || !areAllUp) return impact;
+    return { level: "warn", headline: "Layout changes fail", detail: "Reads and writes still work." };
+  }
+  const reads = Math.max(...outages.map((outage) => outage.failing_reads));
+  const writes = Math.max(...outages.map((outage) => outage.failing_writes));
+  const what = reads && writes ? "Reads and writes" : reads ? "Reads" : "Writes";
+  const detail = `${what} fail in up to ${Math.max(reads, writes)} of ${partitions} partitions of the buckets listed below.`;
+  return { level: "bad", headline: areAllUp ? "Some requests fail" : impact.headline, detail };
+}
+
+function impactOfNodes(overview: Overview, layout: Layout | undefined): Impact {
   const cutOff = overview.regions.filter((region) => region.state === "unreachable").map((region) => region.name);
   if (cutOff.length > 0) {
     const [regions, it] = cutOff.length === 1 ? ["Region", "It"] : ["Regions", "They"];
@@ -83,7 +100,7 @@ function regionImpact(overview: Overview, layout: Layout, region: string, copies
   // A quorum needs different machines.
   const machines = byMachine(here);
   const running = machines.filter(({ nodes }) => !nodes.every(isDown)).length;
-  if (running < majority) {
+  if (!overview.availability && running < majority) {
     const needed = count(majority, machines.length < here.length ? "machine" : "node");
     const detail = `${scope}Requests${where} are refused: they need ${needed}, and ${running} of ${machines.length} ${running === 1 ? "is" : "are"} up.`;
     return { level: "bad", detail };

@@ -160,6 +160,20 @@ test("96 nodes are six machines, and those with problems come first", async () =
   await page.close();
 });
 
+test("the headline follows the reported availability, even if all nodes are up", async () => {
+  const json = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
+  json.availability = { partitions: 16, outages: [], can_change_layout: false };
+  const page = await open("cluster");
+  await page.route("**/v1/cluster", (to) => to.fulfill({ json }));
+  await page.locator(".is-warn").getByRole("heading", { name: "Layout changes fail" }).waitFor();
+  json.availability.outages.push({ failing_reads: 7, failing_writes: 0 });
+  await page.locator(".is-bad").getByRole("heading", { name: "Some requests fail" }).waitFor();
+  json.nodes[2].state = "down";
+  await page.getByRole("heading", { name: "node-3 is down" }).waitFor();
+  await page.locator(".is-bad").getByText("Reads fail in up to 7 of 16 partitions").waitFor();
+  await page.close();
+});
+
 test("each altered replica set counts only its own copies", async () => {
   const real = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
   const ids = ["1", "2", "3", "4", "5"];
