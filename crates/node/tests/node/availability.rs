@@ -1,6 +1,7 @@
 //! The availability that the status reports is the one that requests meet.
 
-use quorate_protocol::{Answer, BucketKind, Request};
+use quorate_node::LossCause;
+use quorate_protocol::{Answer, BucketKind, LifecycleState, Request};
 use quorate_report::{Availability, Overview};
 
 use crate::harness::*;
@@ -91,4 +92,18 @@ fn the_status_predicts_the_failures_while_a_node_recovers() {
         c.quietly(|c| c.run_for(10 * SECOND));
         assert_eq!(failing(&mut c), [0; 2]);
     }
+}
+
+#[test]
+fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
+    let mut c = filled(3, false, true);
+    for at in 0..3 {
+        c.close_links(at);
+        c.restart_with(at, |config| config.loss = Some(LossCause::Restored));
+        c.set_clock_to(at, c.now_ms());
+    }
+    (0..3).for_each(|at| c.open_links(at));
+    c.quietly(|c| c.run_for(3 * SECOND));
+    assert_eq!(c.nodes[0].state(), LifecycleState::Waiting);
+    assert_eq!(failing(&mut c), [8, 8]);
 }

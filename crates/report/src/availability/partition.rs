@@ -111,10 +111,29 @@ impl<'a> PartitionReplicas<'a> {
                 };
                 self.is_met_in_all_layouts(demand)
             };
-            is_met(quorums.w, quorums.sloppy)
+            self.has_write_coordinator(quorums, region)
+                && is_met(quorums.w, quorums.sloppy)
                 && is_met(quorums.dw, quorums.sloppy)
                 && is_met(quorums.pw, false)
         })
+    }
+
+    /// Whether a node may coordinate a put. A local quorum prefers the primaries of its region, and
+    /// a fallback coordinates only if no primary is running.
+    fn has_write_coordinator(&self, quorums: BucketQuorums, region: &str) -> bool {
+        let mut candidates = self.readers().to_vec();
+        candidates
+            .retain(|node| !self.live.is_dead(node.id) && self.permissions.is_running(node.id));
+        let is_local =
+            !self.is_linearizable && [quorums.w, quorums.pw, quorums.dw].contains(&Quorum::Local);
+        if is_local && candidates.iter().any(|node| node.region == region) {
+            candidates.retain(|node| node.region == region);
+        }
+        if candidates.is_empty() {
+            candidates.extend(self.fallbacks);
+        }
+        let mut candidates = candidates.iter();
+        candidates.any(|node| self.allows(node.id, Permission::CoordinateWrite))
     }
 
     fn readers(&self) -> &[&'a NodeSpec] {

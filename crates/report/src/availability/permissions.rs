@@ -7,6 +7,10 @@ use quorate_ring::NodeId;
 
 // ---- Nodes ----
 
+fn may_coordinate(node: &NodeStatus) -> bool {
+    node.maintenance.state >= LifecycleState::Verifying
+}
+
 fn may_serve_weak_reads(node: &NodeStatus) -> bool {
     node.maintenance.state >= LifecycleState::Verifying
 }
@@ -50,7 +54,9 @@ pub(super) enum Permission {
     /// To serve a read with `r=1`.
     WeakRead,
     QuorumRead,
+    /// To store a write that any node coordinates.
     Write,
+    CoordinateWrite,
     /// To vote in a round of Paxos that stores no values.
     Vote,
     /// To vote in a round of Paxos that stores values.
@@ -100,6 +106,7 @@ impl<'a> Permissions<'a> {
                 Permission::WeakRead => may_serve_weak_reads(node) && is_complete,
                 Permission::QuorumRead => may_serve_quorum_reads(node) && is_complete,
                 Permission::Write => may_accept_writes(node),
+                Permission::CoordinateWrite => may_coordinate(node) && may_accept_writes(node),
                 Permission::Vote => is_voter,
                 Permission::VoteOnWrite => is_voter && may_accept_writes(node),
                 Permission::Propose => may_propose(node) && is_complete,

@@ -134,6 +134,17 @@ fn an_unverified_node_serves_no_quorum_reads_and_does_not_vote() {
 }
 
 #[test]
+fn waiting_and_syncing_nodes_store_writes_but_do_not_coordinate_them() {
+    let mut c = Cluster::eventual(&["eu", "eu", "eu", "us", "us", "us"]);
+    c.node(1).maintenance.state = LifecycleState::Waiting;
+    c.node(2).maintenance.state = LifecycleState::Syncing;
+    assert_eq!(c.failing(), [256, 0, 0]);
+    c.stop(3);
+    assert_eq!(c.failing(), [256, 0, 256]);
+    assert_eq!(c.availability().outages[0].regions, ["eu"]);
+}
+
+#[test]
 fn learners_serve_requests_but_cannot_change_the_layout() {
     let mut c = Cluster::linearizable(&["eu"; 3]);
     c.node(1).maintenance.state = LifecycleState::Learner;
