@@ -87,25 +87,51 @@ fn an_explicit_bucket_supersedes_an_automatic_database_that_stays_exportable() {
     }
 }
 
-/// The proposal of a node that knows nothing, such as one with a replaced disk, arrives late.
-#[test]
-fn a_late_automatic_creation_does_not_hide_a_linearizable_database() {
+/// Delivers the late proposal of a node that knows nothing, such as one with a replaced disk.
+fn deliver_automatic_creation(c: &mut Cluster) {
     let mut other = cluster();
     other.call_and_wait(0, auto_create()).bucket();
     let entries = other.nodes[0].inspect().buckets().into_iter();
     let automatic = Vec::from_iter(entries.filter(|entry| entry.name == DATABASE));
-
-    let mut c = cluster();
-    let changes = linearizable(BucketKind::Redis);
-    let created = manage(&mut c, 0, BucketAction::Create(changes));
-    c.run_for(2 * SECOND);
-    assert_written(&mut c, 0, set("kept"));
     for at in 0..3 {
         let table = ReplicaReply::Buckets(Some(automatic.clone()));
         let message = Message::Reply(RequestId(u64::MAX), table);
         c.inject((at + 1) % 3, at, message);
     }
     c.run_for(2 * SECOND);
+}
+
+#[test]
+fn a_late_automatic_creation_does_not_hide_a_bucket_that_was_written_before_its_creation() {
+    let mut c = cluster();
+    assert_written(&mut c, 0, put("early", "v").in_bucket(DATABASE));
+    assert_written(&mut c, 0, delete("early").in_bucket(DATABASE));
+    c.run_for(2 * SECOND);
+    let created = manage(&mut c, 0, create());
+    assert_written(&mut c, 0, put("kept", "v").in_bucket(DATABASE));
+    deliver_automatic_creation(&mut c);
+    assert_eq!(manage(&mut c, 1, BucketAction::Show), created);
+    assert_eq!(keys(&mut c, DATABASE), ["kept"]);
+}
+
+#[test]
+fn a_register_bucket_with_a_database_name_can_be_created_only_while_it_is_empty() {
+    let mut c = cluster();
+    assert_written(&mut c, 0, put("early", "v").in_bucket(DATABASE));
+    c.run_for(2 * SECOND);
+    let response = c.call_and_wait(0, bucket(DATABASE, create()));
+    assert_says(&response.refusal(), "the name of a database");
+    assert_eq!(keys(&mut c, DATABASE), ["early"]);
+}
+
+#[test]
+fn a_late_automatic_creation_does_not_hide_a_linearizable_database() {
+    let mut c = cluster();
+    let changes = linearizable(BucketKind::Redis);
+    let created = manage(&mut c, 0, BucketAction::Create(changes));
+    c.run_for(2 * SECOND);
+    assert_written(&mut c, 0, set("kept"));
+    deliver_automatic_creation(&mut c);
     let status = c.call_and_wait(1, Request::Status).status();
     assert_eq!(status.nodes[0].superseded.len(), 1);
     assert_eq!(manage(&mut c, 1, BucketAction::Show), created);

@@ -162,7 +162,7 @@ impl Buckets {
         let placement = self.check(&before, &next, layouts)?;
         let set_before = before.replica_set(self.defaults.n);
         // In the current generation, this creation would lose to that of a Redis client.
-        let needs_generation = is_database_name(name) && !now.is_in_use();
+        let needs_generation = is_database_name(name) && now.properties.is_none();
         let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
             && next.kind == before.kind
             && next.group_by == before.group_by

@@ -26,7 +26,7 @@ use crate::context::{Local, NodeContext};
 use crate::coordinator::admin::bucket_proposal::ChangeState;
 use crate::coordinator::layout_change::ATTEMPTS_MAX;
 use crate::coordinator::{Accepted, BucketCheck, Coordinator, RequestKind, accept};
-use crate::kinds::DATABASE_KIND;
+use crate::kinds::{DATABASE_KIND, is_database_name};
 use crate::levels::level_of;
 
 impl Coordinator {
@@ -142,6 +142,11 @@ impl Coordinator {
             let changed = Refusal::BucketChanged(Box::new(current));
             return cx.answer(reply_to, Answer::Refused(changed));
         }
+        let consequence = if is_database_name(&current.name) && current.properties.is_none() {
+            "it cannot be created under the name of a database"
+        } else {
+            "its kind, consistency, groups and replica set cannot be changed"
+        };
         let proposal = cx.buckets.propose(current, &request.action, &cx.layouts);
         let proposal = match proposal {
             Ok(proposal) => proposal,
@@ -150,9 +155,8 @@ impl Coordinator {
         let next_step = match found {
             Answer::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => {
                 Err(Answer::Refused(Refusal::Conflict(format!(
-                    "bucket '{}' already has keys, so its kind, consistency, groups and replica \
-                     set cannot be changed: use another name, or drop the bucket with its data \
-                     first",
+                    "bucket '{}' already has keys, so {consequence}: use another name, or drop the \
+                     bucket with its data first",
                     request.bucket
                 ))))
             }
