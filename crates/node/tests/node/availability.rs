@@ -97,6 +97,10 @@ fn the_status_predicts_the_failures_while_a_node_recovers() {
 #[test]
 fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
     let mut c = filled(3, false, true);
+    // A waiting node does not show its layouts.
+    let Answer::Layouts(known) = c.call_and_wait(0, Request::Layouts) else {
+        panic!("no layouts");
+    };
     for at in 0..3 {
         c.close_links(at);
         c.restart_with(at, |config| config.loss = Some(LossCause::Restored));
@@ -105,5 +109,9 @@ fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
     (0..3).for_each(|at| c.open_links(at));
     c.quietly(|c| c.run_for(3 * SECOND));
     assert_eq!(c.nodes[0].state(), LifecycleState::Waiting);
-    assert_eq!(failing(&mut c), [8, 8]);
+    let status = c.call_and_wait(0, Request::Status).status();
+    let mut overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
+    overview.check_availability(&status, &known);
+    assert_eq!(overview.availability.unwrap().outages[0].failing_writes, 8);
+    assert_matches!(c.call_and_wait(0, put(KEY, "v")), Answer::Refused(_));
 }
