@@ -56,7 +56,7 @@ pub(crate) struct Faults {
 
 /// The additional time of records on a slow link, in microseconds. It is longer than a node's first
 /// timeout for such a message.
-const SLOW_RECORDS_US: u64 = 6_000_000;
+pub(crate) const SLOW_RECORDS_US: u64 = 6_000_000;
 
 /// Maximum delay of a late merge, in microseconds.
 pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;

@@ -115,6 +115,7 @@ pub fn run_seed(seed: u64, profile: &Profile) -> Report {
     for (accident, count) in &world.accidents {
         counts.insert((*accident).to_owned(), *count);
     }
+    counts.extend(world.combinations().into_iter().map(|pair| (pair, 1)));
     let succeeded = world
         .history
         .iter()

@@ -43,6 +43,8 @@ pub struct Profile {
     /// Whether an operator takes the cluster through its life. Only admitted nodes run, and each
     /// node starts from layout 1.
     pub lifecycle: bool,
+    /// Whether each seed draws its cluster from other profiles, and lifts their exclusions.
+    pub mixed: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
     pub default_limits: bool,
     /// The number of regions.
@@ -81,6 +83,7 @@ impl Profile {
         cuts: false,
         moves: false,
         lifecycle: false,
+        mixed: false,
         default_limits: false,
         regions: 1,
         copies: 3,
@@ -210,6 +213,21 @@ impl Profile {
         nodes: (3, 3),
         ..Profile::CALM
     };
+    /// The same overload under all faults. The cluster must recover when both have ended.
+    pub const OVERLOAD_FAULTS: Profile = Profile {
+        name: "overload-faults",
+        faults: true,
+        nodes: (3, 4),
+        ..Profile::OVERLOAD
+    };
+    /// Combines layout changes, alterations, regions, slow links, wiped disks and rolling upgrades
+    /// with the workloads of [`Profile::SHORT`], or with linearizable buckets.
+    pub const MIXED: Profile = Profile {
+        name: "mixed",
+        mixed: true,
+        operations: (100, 200),
+        ..Profile::CHANGES
+    };
     /// Linearizable buckets under all faults that they must survive. A seed has three or five
     /// replicas, in one or three regions. In some seeds, operators alter their replica set.
     pub const LINEARIZABLE: Profile = Profile {
@@ -259,7 +277,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 29] = [
+    pub const ALL: [Profile; 31] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -276,6 +294,8 @@ impl Profile {
         Profile::CALM,
         Profile::HICCUPS,
         Profile::OVERLOAD,
+        Profile::OVERLOAD_FAULTS,
+        Profile::MIXED,
         Profile::LINEARIZABLE,
         Profile::LINEARIZABLE_HANDOVERS,
         Profile::LINEARIZABLE_CUTS,
@@ -355,6 +375,11 @@ impl Profile {
     /// Whether this is `alterations`, `home-moves` or `lifecycle`. Their seeds have few clients,
     /// and rest only briefly.
     pub(crate) fn is_about_alterations(&self) -> bool {
+        self.alters_regions() && !self.mixed
+    }
+
+    /// Whether operators alter the regions of eventually consistent buckets.
+    pub(crate) fn alters_regions(&self) -> bool {
         self.alterations && self.regions > 1 && !self.linearizable
     }
 

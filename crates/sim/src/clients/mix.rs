@@ -120,6 +120,8 @@ impl Mix {
         if profile.is_about_alterations() {
             // After drops and expiry times, a run would have to rest for minutes.
             (mix.drops, mix.ttls, mix.expires, mix.has_groups) = (0.0, 0.0, 0.0, false);
+        }
+        if profile.is_about_alterations() || profile.mixed {
             // Ten operations a second leave time for several changes of the layout.
             mix.think_us = mix.clients as u64 * 100_000;
         }

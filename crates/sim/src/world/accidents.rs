@@ -19,6 +19,9 @@ impl World {
             .rng
             .random_range(0..=pending.last.0 - pending.durable_up_to.synced.0);
         let slot = &mut self.slots[i];
+        if let Some(capacity) = self.capacities.get_mut(i) {
+            capacity.crash(&slot.missed);
+        }
         slot.node = None;
         slot.paused = false;
         slot.missed.clear();
@@ -88,6 +91,7 @@ impl World {
         let (victim, other) = (targets[at], targets[other]);
         let while_us = self.rng.random_range(10_000..ACCIDENT_US_MAX);
         let power = !self.faults.os_durability;
+        let wipes = if self.profile.mixed { 0.7 } else { 0.2 };
         let name = match accident {
             Accident::Crash => {
                 // One process runs all nodes of a machine.
@@ -185,7 +189,7 @@ impl World {
                 }
                 "clock jump"
             }
-            Accident::Rollback if self.rng.random_bool(0.2) && self.empty_disk(victim) => {
+            Accident::Rollback if self.rng.random_bool(wipes) && self.empty_disk(victim) => {
                 self.plan(while_us, Happening::Start(victim));
                 "empty disk"
             }
@@ -304,12 +308,16 @@ impl World {
     }
 
     /// Replaces a node's disk by an empty one, so that the node also loses its bucket table.
-    /// Returns whether the disk was replaced. The profile `lifecycle`
-    /// wipes disks in clusters whose layout changes.
+    /// Returns whether the disk was replaced. Only the profiles `lifecycle` and `mixed` wipe disks
+    /// in clusters whose layout changes.
     fn empty_disk(&mut self, victim: usize) -> bool {
         let is_fixed = !self.profile.changes && self.profile.focus.is_none();
-        if !is_fixed || self.running_epoch(victim).is_none() || !self.may_lose(victim) {
+        let is_allowed = is_fixed || self.profile.mixed;
+        if !is_allowed || self.running_epoch(victim).is_none() || !self.may_lose(victim) {
             return false;
+        }
+        if self.layout_digests.len() > 1 {
+            self.count("empty disk after a change");
         }
         self.crash(victim, true);
         let slot = &mut self.slots[victim];

@@ -26,6 +26,9 @@ pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     if profile.lifecycle {
         return lifecycle::draw_cluster(seed, profile);
     }
+    if profile.mixed {
+        return mixed::draw_cluster(seed, profile);
+    }
     let mut drawn = workloads::linearizable::draw_cluster(seed, profile);
     let mut rng = stream(seed, 61);
     if profile.is_about_alterations() {
@@ -65,7 +68,7 @@ fn count_kinds(counts: &mut BTreeMap<&str, u64>, old: &Layout, new: &Layout, set
 impl World {
     /// Sets the fault budget and the limits of a seed with alterations.
     pub(super) fn prepare_alterations(&mut self, seed: u64) {
-        let is_short = self.profile.is_about_alterations() || self.profile.linearizable;
+        let is_short = self.profile.alters_regions() || self.profile.linearizable;
         // Operators may declare nodes dead exactly if no disk loses data.
         let may_shrink = is_short
             && self.may_declare_dead
@@ -75,6 +78,9 @@ impl World {
         if self.profile.is_about_alterations() {
             (self.change_gap_us, self.ttl_skew_us) = (CHANGE_GAP_US, SKEW_US);
             self.faults.slow_link_delay_us = 0;
+        }
+        if self.profile.mixed {
+            self.change_gap_us = CHANGE_GAP_US;
         }
         if self.profile.home_moves {
             self.bootstrap_bytes_per_second = 1 << 30;
@@ -165,7 +171,7 @@ impl World {
         else {
             return;
         };
-        if !self.profile.is_about_alterations() || !self.lost_disks.is_empty() {
+        if !self.profile.alters_regions() || !self.lost_disks.is_empty() {
             return;
         }
         let (newest, set) = (node.layouts().newest(), self.default_set());

@@ -2,6 +2,9 @@
 //!
 //! Events wait in one queue for the CPU of their node. Like a server, the simulator runs admission
 //! control in front of the node, and reports the queueing delay to it.
+//!
+//! Faults cause much longer queues. So `overload-faults` also models how a server handles a
+//! backlog: it drops overdue requests of peers, begins few new requests, and reports saturation.
 
 use std::collections::VecDeque;
 
@@ -14,6 +17,8 @@ use super::*;
 const EVENT_US: u64 = 20;
 /// The further CPU time for a request of a client or of a node, or for a step of background work.
 const WORK_US: u64 = 300;
+/// The longest iteration of a server's event loop. Events that wait longer are a backlog.
+const ITERATION_US: u64 = 5_000;
 const DISK_BYTES_PER_US: u64 = 20;
 const LINK_BYTES_PER_US: u64 = 10;
 
@@ -25,6 +30,7 @@ pub(super) struct Capacity {
     is_running: bool,
     /// The CPU time of the current event so far.
     cost_us: u64,
+    admitted_at: u64,
     link_free_at: u64,
     /// The committed bytes that the disk has begun to write.
     disk_bytes: u64,
@@ -34,6 +40,16 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
+    /// Discards the queues of a crashed process. `missed` has the events of its pause, if any.
+    pub(super) fn crash(&mut self, missed: &[Happening]) {
+        self.is_running &= !missed
+            .iter()
+            .any(|one| matches!(one, Happening::CpuFree(_)));
+        self.events.clear();
+        self.admission = Admission::default();
+        self.permits.clear();
+    }
+
     /// Charges the CPU time of an input that the node has handled.
     pub(super) fn charge(&mut self, cost: Duration) {
         self.cost_us += cost.as_micros() as u64;
@@ -49,7 +65,8 @@ impl Capacity {
     /// The time to write the new commits, in microseconds.
     pub(super) fn write(&mut self, disk: &MemoryDisk) -> u64 {
         let before = std::mem::replace(&mut self.disk_bytes, disk.committed_bytes());
-        (self.disk_bytes - before) / DISK_BYTES_PER_US
+        // A replaced disk starts a new count.
+        self.disk_bytes.saturating_sub(before) / DISK_BYTES_PER_US
     }
 
     /// Ends a request. `answer` is `None` if its client has left.
@@ -71,7 +88,27 @@ pub(super) fn cost_of(input: &Input) -> Duration {
     })
 }
 
+/// Deducts the queueing delay from the timeout of a peer's request. Returns whether time is left.
+fn deduct_queue_time(message: &mut Message, waited_us: u64) -> bool {
+    match message {
+        Message::Replica(_, header, _) | Message::Request(_, header, _)
+            if header.timeout_ms > 0 =>
+        {
+            header.timeout_ms = header.timeout_ms.saturating_sub((waited_us / 1_000) as u32);
+            header.timeout_ms > 0
+        }
+        _ => true,
+    }
+}
+
 impl World {
+    /// Whether a node has more events than one iteration handles. Always false without faults.
+    pub(super) fn has_backlog(&self, i: usize) -> bool {
+        let mut events = self.capacities.get(i).into_iter().flat_map(|of| &of.events);
+        let oldest = events.find(|(_, event)| !matches!(event, Happening::Wake { .. }));
+        self.profile.faults && oldest.is_some_and(|(arrived, _)| arrived + ITERATION_US < self.now)
+    }
+
     /// Queues an event for the CPU of a node. Without the cost model, it happens at once.
     pub(super) fn wait_for_cpu(&mut self, i: usize, happening: Happening) {
         let Some(capacity) = self.capacities.get_mut(i) else {
@@ -92,10 +129,19 @@ impl World {
     pub(super) fn on_cpu_free(&mut self, i: usize) {
         let next = self.capacities[i].events.pop_front();
         self.capacities[i].is_running = next.is_some();
-        let Some((arrived, happening)) = next else {
+        let Some((arrived, mut happening)) = next else {
             return;
         };
-        self.execute(happening);
+        if self.profile.faults
+            && let Happening::Deliver { message, .. } = &mut happening
+            && !deduct_queue_time(message, self.now - arrived)
+        {
+            if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message {
+                self.input(i, Input::MergeDropped(merge.clone()));
+            }
+        } else {
+            self.execute(happening);
+        }
         self.poll_admission(i);
         let cost_us = EVENT_US + std::mem::take(&mut self.capacities[i].cost_us);
         if let Some(node) = &mut self.slots[i].node {
@@ -124,8 +170,13 @@ impl World {
     }
 
     fn poll_admission(&mut self, i: usize) {
-        while let Some(verdict) = self.capacities[i].admission.poll(Time(self.now), true) {
+        let has_backlog = self.has_backlog(i);
+        loop {
             let capacity = &mut self.capacities[i];
+            let may_begin = !has_backlog || capacity.admitted_at + ITERATION_US <= self.now;
+            let Some(verdict) = capacity.admission.poll(Time(self.now), may_begin) else {
+                return;
+            };
             match verdict {
                 Verdict::Admitted((caller, header, request), permit) => {
                     let Some(open) = capacity.permits.get_mut(&caller) else {
@@ -136,6 +187,7 @@ impl World {
                         .admission
                         .charge(&permit, Duration::from_micros(WORK_US));
                     *open = Some(permit);
+                    capacity.admitted_at = self.now;
                     self.input(i, Input::Request(caller, header, request));
                 }
                 Verdict::Shed((caller, ..)) => {

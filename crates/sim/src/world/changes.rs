@@ -173,7 +173,7 @@ impl World {
 
     /// The layouts that any running node uses, without duplicates, in ascending order of version.
     pub(super) fn layouts(&self) -> Vec<Layout> {
-        if !self.profile.changes {
+        if !self.profile.changes && !self.profile.updates {
             return vec![self.settled_layout.clone()];
         }
         let mut all: BTreeMap<u64, Layout> = BTreeMap::new();
@@ -266,6 +266,11 @@ impl World {
         let layouts = self.layouts();
         let (latest, older) = layouts.split_last().expect("there is a layout");
         let sets = self.replica_sets();
+        // A recovery waits for full replicas (`docs/operating/failures.md`), and a handover waits
+        // for the recovery. The other profiles keep the disks full because of their pinned seeds.
+        let mut damaged = self.lost_disks.iter().flat_map(|i| &self.slots[*i].node);
+        let needs_room =
+            self.profile.mixed && damaged.any(|node| node.inspect().incomplete_vnodes() > 0);
         for i in 0..self.slots.len() {
             let holds = |layout: &Layout, p, set| {
                 layout
@@ -274,9 +279,10 @@ impl World {
             };
             let gains =
                 |p, set| holds(latest, p, set) && !older.iter().all(|layout| holds(layout, p, set));
-            let is_full = !sets
-                .iter()
-                .any(|set| (0..latest.partitions()).any(|p| gains(p, set)));
+            let is_full = !needs_room
+                && !sets
+                    .iter()
+                    .any(|set| (0..latest.partitions()).any(|p| gains(p, set)));
             if is_full != self.slots[i].full {
                 *self.accidents.entry("change with full disks").or_default() += 1;
                 self.fill_disk(i, is_full);
@@ -295,7 +301,7 @@ impl World {
         for node in 0..self.slots.len() {
             self.set_throttle(node, Some(FINISHING_THROTTLE));
         }
-        let until = self.now + CHANGE_US;
+        let until = self.now + self.allow_for_slow_links(CHANGE_US);
         if self.disaster.is_some() {
             self.force_layouts(until);
         }

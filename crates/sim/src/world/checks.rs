@@ -150,7 +150,7 @@ impl World {
             // the simulator does not know.
             let layout_changes = self.profile.changes;
             // An alteration may replace all replicas while the answer is on its way.
-            let some_stay = layout_changes && !self.profile.is_about_alterations();
+            let some_stay = layout_changes && !self.profile.alters_regions();
             if !asked
                 || (some_stay && replicas.iter().all(|r| !named.contains(&r)))
                 || !layout_changes

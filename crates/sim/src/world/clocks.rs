@@ -36,6 +36,7 @@ impl World {
         let host_stats = HostStats {
             disk_free_bytes: Some(self.disk_free_bytes(i)),
             disk_reserve_bytes: accidents::DISK_RESERVE_BYTES,
+            is_saturated: self.has_backlog(i),
             reads_hang: self.reads_hang(i),
             clock_ms: self.clock_ms(i),
             ..HostStats::default()

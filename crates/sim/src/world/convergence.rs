@@ -71,6 +71,10 @@ impl World {
     /// Waits until the replicas have converged, compares them, and reads each key from all
     /// replicas. Returns the values that each key has.
     pub(crate) fn check_convergence(&mut self) -> Vec<(String, Vec<u64>)> {
+        if self.profile.mixed {
+            // A layout may have been chosen just after the faults had ended.
+            self.finish_change(false);
+        }
         if self.profile.linearizable {
             self.check_linearizable_at_rest();
             return Vec::new();
@@ -111,7 +115,8 @@ impl World {
         self.compare_registers();
         // The replicas of other keys may differ for a moment, because they remove expired
         // idempotency records at different times.
-        self.run_until(CONVERGE_US, HOST_STATS_US, |world| {
+        let limit_us = self.allow_for_slow_links(CONVERGE_US);
+        self.run_until(limit_us, HOST_STATS_US, |world| {
             world.all_differences().is_empty()
         });
         self.violations.extend(self.all_differences());
@@ -154,6 +159,9 @@ impl World {
             self.violations.push(format!(
                 "at rest there are keys in a bucket that no table names: {tables:?}"
             ));
+        }
+        if self.profile.mixed && self.profile.alters_regions() {
+            self.check_erasure();
         }
         self.check_sales();
         self.check_work();
@@ -206,7 +214,8 @@ impl World {
             counts.collect()
         };
         // No client reads meanwhile, so the replicas must finish their logs by themselves.
-        self.run_until(CONVERGE_US, HOST_STATS_US, |world| {
+        let limit_us = self.allow_for_slow_links(CONVERGE_US);
+        self.run_until(limit_us, HOST_STATS_US, |world| {
             log_entries(world).iter().all(|count| *count == 0) && world.has_converged()
         });
         let counts = log_entries(self);
@@ -236,7 +245,8 @@ impl World {
     /// Runs until all replicas are equal and no hints or maintenance are left, but not for longer
     /// than [`CONVERGE_US`].
     fn converge(&mut self) {
-        self.run_until(CONVERGE_US, HOST_STATS_US, World::has_converged);
+        let limit_us = self.allow_for_slow_links(CONVERGE_US);
+        self.run_until(limit_us, HOST_STATS_US, World::has_converged);
     }
 
     /// Whether all replicas are equal and no hints or maintenance are left.

@@ -11,6 +11,7 @@ mod convergence;
 mod disaster;
 mod disks;
 pub(crate) mod growth;
+mod mixed;
 mod mutants;
 mod nodes;
 mod notify;
@@ -348,6 +349,9 @@ impl World {
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let mut faults = Faults::draw(profile, &mut rng);
+        if profile.mixed {
+            mixed::add_faults(seed, profile, &mut faults);
+        }
         faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
         let is_calm =
             faults.is_none() && !profile.changes && !profile.restarts && !profile.overload;
@@ -550,7 +554,7 @@ impl World {
     /// The first phase: clients work, and accidents happen.
     pub(crate) fn run_faults(&mut self) {
         if self.profile.overload {
-            return self.run_for(workloads::flood::SECONDS as u64 * 1_000_000);
+            return self.run_for(workloads::flood::faults_us(&self.profile));
         }
         if self.profile.linearizable || self.profile.home_moves || self.profile.lifecycle {
             let has_ended = |world: &mut World| !world.needs(Need::TimeToWork);

@@ -7,6 +7,9 @@ use super::*;
 /// The maximum number of bytes that a node may read from its disk for one input. An input costs no
 /// time here, so without this limit, no check would notice records that grow with their age.
 const READ_BYTES_MAX: u64 = 64 * 1024;
+/// During an overload with faults, thousands of requests can continue in one input, for example
+/// after a timeout. Each may then read its record, which has about this size.
+const FLOOD_RECORD_BYTES: u64 = 256;
 
 impl Slot {
     pub(super) fn monitors(&self, peer: usize) -> bool {
@@ -209,6 +212,8 @@ impl World {
         let before = slot.disk.read_bytes();
         let mut out = Vec::new();
         let (cost, is_wake) = (capacity::cost_of(&input), matches!(input, Input::Wake));
+        let is_flooded = self.profile.overload && self.profile.faults;
+        let allowance = u64::from(is_flooded) * node.in_flight() as u64 * FLOOD_RECORD_BYTES;
         node.handle(Time(self.now), input, &mut out);
         if let Some(capacity) = self.capacities.get_mut(i) {
             capacity.charge(cost);
@@ -220,7 +225,7 @@ impl World {
             let is_congested = slot.seed[1] < 64 && !self.healing && !self.faults.is_none();
             node.note_queueing_delay(Duration::from_secs(is_congested.into()));
         }
-        let read_bytes = slot.disk.read_bytes() - before;
+        let read_bytes = (slot.disk.read_bytes() - before).saturating_sub(allowance);
         self.most_read = self.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
         self.end_cold_reads(i, cold_before, &tickets);

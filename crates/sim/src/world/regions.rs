@@ -69,8 +69,12 @@ impl World {
 
     /// Whether a node may hold data of buckets with CRDTs.
     pub(super) fn may_hold_crdt(&self, node: usize) -> bool {
-        let regions = self.profile.regions;
-        regions == 1 || region_of(node, regions) == HOME
+        !self.restricts_crdts() || region_of(node, self.profile.regions) == HOME
+    }
+
+    /// Whether the buckets with CRDTs stay in [`HOME`]. Alterations would move them.
+    pub(super) fn restricts_crdts(&self) -> bool {
+        self.profile.regions > 1 && !self.profile.alterations
     }
 
     /// The additional latency of a message if the nodes are in different regions.

@@ -5,6 +5,7 @@
 //! An operator tries again and again to create one. A node of the old version must never have such
 //! a bucket in its table, because a real old version cannot read what a later level adds. The old
 //! version here would create it, so the operator asks only new nodes, and no workload has one.
+//! In `mixed`, workloads do create Redis buckets, so the rule covers only the operator's bucket.
 
 use quorate_node::{LevelContent, TEST_LEVELS};
 use quorate_protocol::{BucketEntry, BucketKind};
@@ -66,6 +67,7 @@ impl World {
     pub(super) fn update(&mut self) {
         let i = self.rng.random_range(0..self.slots.len());
         match self.rng.random_range(0..4) {
+            _ if self.needs(Need::TimeToCreate) => {}
             0 | 1 if self.slots[i].node.is_some() && !self.slots[i].paused => self.install(i),
             2 if self.is_new(i) => {
                 // Only this succeeds while clients work, because it needs the new version on all
@@ -106,7 +108,9 @@ impl World {
         self.crash(i, false);
         let is_new = !self.is_new(i) || !self.may_be_old(i);
         self.slots[i].levels = if is_new { self.new_version() } else { LEVELS };
-        *self.accidents.entry("other version").or_default() += 1;
+        if !self.healing {
+            self.count("other version");
+        }
         self.start(i);
     }
 
@@ -164,6 +168,7 @@ impl World {
             let is_unreadable = |entry: BucketEntry| {
                 let properties = entry.properties.as_ref();
                 properties.is_some_and(|properties| properties.kind == BucketKind::Redis)
+                    && (!self.profile.mixed || entry.name == NEW_BUCKET)
             };
             if node.inspect().buckets().into_iter().any(is_unreadable) {
                 self.violations.push(format!(

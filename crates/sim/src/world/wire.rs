@@ -31,7 +31,8 @@ impl World {
         if self.profile.losses && !self.healing {
             return self.rng.random_range(0..REPAIR_US_MAX);
         }
-        if self.is_far(from, to) {
+        if self.is_far(from, to) && self.faults.slow_link_delay_us > 0 {
+            self.count("slow records");
             self.faults.slow_link_delay_us
         } else {
             0
@@ -166,7 +167,7 @@ impl World {
     /// Lets each node's transport check its connections, and tells the node about changes.
     pub(super) fn check_connections(&mut self) {
         self.plan(CONNECTION_CHECK_US, Happening::CheckConnections);
-        if self.profile.changes {
+        if self.profile.changes || self.profile.updates {
             self.check_layouts();
         }
         if self.profile.updates {

@@ -203,6 +203,35 @@ fn seeds_with_overload_hold() {
 
 #[test]
 #[ignore = "slow"]
+fn seeds_with_overload_and_faults_hold() {
+    let sometimes = ["request shed", "failed sync"];
+    hold([(1, Profile::OVERLOAD_FAULTS)], &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn seeds_with_mixed_features_hold() {
+    let sometimes = [
+        "wipe + watches",
+        "wipe + expiry",
+        "wipe + CRDTs",
+        "wipe + Redis",
+        "altered regions + watches",
+        "altered regions + expiry",
+        "altered regions + CRDTs",
+        "altered regions + Redis",
+        "slow link + altered regions",
+        "slow link + linearizable",
+        "upgrade + altered regions",
+        "upgrade + linearizable",
+        "upgrade + Redis",
+    ];
+    let seeds = [0];
+    hold(seeds.map(|seed| (seed, Profile::MIXED)), &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
 fn seeds_with_a_focus_hold() {
     for profile in Profile::ALL.iter().filter(|one| one.focus.is_some()) {
         println!("{}", profile.name);

@@ -4,6 +4,9 @@
 //! - Background work that can wait gets about one percent of the time meanwhile.
 //! - The cluster recovers by itself after the overload, and after a stall of one node. As in
 //!   every profile, no background work is left at the end.
+//!
+//! In `overload-faults`, random faults replace the stall, and end with the overload. Only the rule
+//! about recovery applies, because the faults may leave no capacity.
 
 use std::ops::Range;
 
@@ -22,7 +25,7 @@ const CAPACITY: u64 = 3_000;
 const OVERLOAD: Range<usize> = 2..12;
 /// One node stalls during these seconds.
 const STALL: Range<usize> = 16..18;
-pub(crate) const SECONDS: usize = 23;
+const SECONDS: usize = 23;
 /// A put counts as goodput if it succeeds within this time.
 const LATENCY_US_MAX: u64 = 200_000;
 /// The time of deferred background work, in thousandths of the time of the nodes.
@@ -35,6 +38,16 @@ pub(super) struct Flood {
     puts: [(u64, u64); SECONDS],
     /// The time that deferrable work had got on all nodes, at the start of each second.
     background: Vec<Duration>,
+}
+
+/// The time until the faults end, in microseconds.
+pub(crate) fn faults_us(profile: &Profile) -> u64 {
+    let seconds = if profile.faults {
+        OVERLOAD.end
+    } else {
+        SECONDS
+    };
+    seconds as u64 * 1_000_000
 }
 
 fn second_of(time_us: u64) -> usize {
@@ -58,7 +71,7 @@ impl Workload for Flood {
             let classes = WorkClass::ALL.into_iter().map(|(class, _)| class);
             let deferrable = classes.filter(|class| class.is_deferrable());
             self.background.push(deferrable.flat_map(time_of).sum());
-            if second == STALL.start {
+            if second == STALL.start && !world.profile.faults {
                 world.slots[node].paused = true;
                 world.plan(STALL.len() as u64 * 1_000_000, Happening::Resume(node));
             }
@@ -108,17 +121,21 @@ impl Workload for Flood {
                     .push(format!("{what}; sent and served in each second: {puts:?}"));
             }
         };
+        let before_stall = (OVERLOAD.end + 2..STALL.start - 1).filter(|_| !world.profile.faults);
+        let mut calm = before_stall.chain(STALL.end + 3..SECONDS);
+        require(
+            calm.all(|at| self.puts[at].0 == self.puts[at].1),
+            "the cluster has not recovered",
+        );
+        if world.profile.faults {
+            return;
+        }
         // The requests of the first moments are all admitted, and the next ones wait behind them.
         let steady = OVERLOAD.start + 3..OVERLOAD.end;
         let goodput: u64 = self.puts[steady.clone()].iter().map(|puts| puts.1).sum();
         require(
             goodput * 10 >= 6 * CAPACITY * steady.len() as u64,
             "goodput has collapsed",
-        );
-        let mut calm = (OVERLOAD.end + 2..STALL.start - 1).chain(STALL.end + 3..SECONDS);
-        require(
-            calm.all(|at| self.puts[at].0 == self.puts[at].1),
-            "the cluster has not recovered",
         );
         let time = self.background[steady.end] - self.background[steady.start];
         let permille = time.as_millis() as u64 / (3 * steady.len() as u64);

@@ -149,9 +149,10 @@ pub(super) fn draw(
     if profile.overload {
         return vec![boxed(Registers::new(mix)), boxed(flood::Flood::default())];
     }
-    // In an update, the kind `redis` stands for what the next level adds.
-    let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| !profile.updates);
-    let transfers = Transfers::draw(seed, is_calm).filter(|_| !profile.updates);
+    // In `updates`, the kind `redis` stands for what the next level adds.
+    let has_redis = !profile.updates || profile.mixed;
+    let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| has_redis);
+    let transfers = Transfers::draw(seed, is_calm).filter(|_| has_redis);
     let all = [
         Some(boxed(Registers::new(mix))),
         CrdtClients::draw(seed).map(boxed),
@@ -160,11 +161,11 @@ pub(super) fn draw(
         transfers.map(boxed),
         Combinations::draw(seed, profile.copies).map(boxed),
         Collections::draw(seed, is_calm)
-            .filter(|_| !profile.updates)
+            .filter(|_| has_redis)
             .map(boxed),
         Creations::draw(seed, profile.copies).map(boxed),
         Sequences::draw(seed, profile.mutant)
-            .filter(|_| !profile.updates)
+            .filter(|_| has_redis)
             .map(boxed),
         Watchers::draw(seed, profile.mutant).map(boxed),
     ];

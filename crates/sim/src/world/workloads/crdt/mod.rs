@@ -44,6 +44,8 @@ pub(super) struct CrdtClients {
     think_us: u64,
     /// Whether fallbacks may take part.
     sloppy: bool,
+    /// Replaces the default quorum, which overlaps only within a region.
+    quorum: Option<Quorum>,
     /// Whether only one node's clock jumps in this seed. Then the timestamps of the other nodes are
     /// correct.
     one_clock_jumps: bool,
@@ -85,6 +87,7 @@ impl CrdtClients {
             clients: (0..clients).map(Client::new).collect(),
             think_us: rng.random_range(10_000..300_000),
             sloppy: rng.random_bool(0.5),
+            quorum: None,
             one_clock_jumps: rng.random_bool(0.8),
             created: Vec::new(),
             asked: BTreeMap::new(),
@@ -100,6 +103,8 @@ impl CrdtClients {
     fn options(&self) -> Options {
         Options {
             sloppy: Some(self.sloppy),
+            r: self.quorum,
+            w: self.quorum,
             ..Options::default()
         }
     }
@@ -110,7 +115,7 @@ impl CrdtClients {
         let kind = KINDS[operator - self.clients.len()];
         if !self.created.contains(&kind) {
             let mut changes = of_kind(kind);
-            changes.regions = (world.profile.regions > 1).then(|| vec![HOME.to_owned()]);
+            changes.regions = world.restricts_crdts().then(|| vec![HOME.to_owned()]);
             self.ask(world, None, set_bucket(bucket_of(kind), changes));
             world.plan(3_000_000, Happening::Begin(CALLERS, operator));
         }
@@ -207,8 +212,7 @@ impl CrdtClients {
         let has_lost_data = !world.losses.is_empty() || !world.lost_disks.is_empty();
         // With several regions, only two replicas hold these buckets. If one of them has lost a
         // record and the other one its latest state, no vote can tell whether the data was deleted.
-        let may_lose_both =
-            world.profile.regions > 1 && world.events.contains_key(&Event::LossFound);
+        let may_lose_both = world.restricts_crdts() && world.events.contains_key(&Event::LossFound);
         for done in &mut self.done {
             let key = crate::types::root(&done.object);
             let was_under_way = world.losses.iter().any(|loss| {
@@ -258,6 +262,7 @@ impl Workload for CrdtClients {
     }
 
     fn start(&mut self, world: &mut World) {
+        self.quorum = world.profile.alters_regions().then_some(Quorum::Majority);
         for (operator, kind) in (self.clients.len()..).zip(KINDS) {
             if kind != BucketKind::Register {
                 world.plan(START_US, Happening::Begin(CALLERS, operator));

@@ -1,0 +1,96 @@
+//! The profile `mixed`, which combines what the other profiles keep apart.
+//!
+//! Each seed takes the cluster of `changes`, `alterations` or `linearizable`. The first two run the
+//! workloads of `short`. Rolling upgrades, wiped disks and slow links are drawn independently.
+
+use super::workloads::stream;
+use super::*;
+use crate::faults::SLOW_RECORDS_US;
+
+/// The most consecutive pages of records that a bootstrap or a recovery may need.
+const SLOW_PAGES_MAX: u64 = 60;
+
+/// Draws the cluster and the operators of a seed.
+pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    let mut rng = stream(seed, 91);
+    let cluster = match rng.random_range(0..6) {
+        0 => alterations::draw_cluster(seed, &Profile::CHANGES),
+        1..=3 => alterations::draw_cluster(seed, &Profile::ALTERATIONS),
+        4 => alterations::draw_cluster(seed, &Profile::LINEARIZABLE),
+        // Few seeds of `linearizable` have both regions and alterations.
+        _ => Profile {
+            regions: 3,
+            copies: 1,
+            ..Profile::LINEARIZABLE
+        },
+    };
+    Profile {
+        name: profile.name,
+        mixed: true,
+        updates: rng.random_bool(0.4),
+        operations: profile.operations,
+        mutant: profile.mutant,
+        ..cluster
+    }
+}
+
+/// Makes slow links and lost disks more frequent than in the other profiles.
+pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut Faults) {
+    use Accident::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+    let mut rng = stream(seed, 92);
+    if profile.regions > 1 && rng.random_bool(0.3) {
+        faults.slow_link_delay_us = SLOW_RECORDS_US;
+    }
+    // A seed has at most one kind of data loss.
+    let is_other_loss = |one: &Accident| matches!(one, Corruption | LoseUnsyncedData | RecordLoss);
+    if !faults.is_none() && !faults.accidents.iter().any(is_other_loss) && rng.random_bool(0.5) {
+        faults.accidents.extend([Rollback; 4]);
+    }
+}
+
+impl World {
+    /// Extends a time limit if whole vnodes may have to cross a slow link. Pages are tiny in the
+    /// simulator, and each takes [`SLOW_RECORDS_US`].
+    pub(super) fn allow_for_slow_links(&self, limit_us: u64) -> u64 {
+        let pages = if self.profile.mixed {
+            SLOW_PAGES_MAX
+        } else {
+            0
+        };
+        limit_us + pages * self.faults.slow_link_delay_us
+    }
+
+    /// The pairs of features that a finished seed has exercised, so that tests can require them.
+    pub(crate) fn combinations(&self) -> Vec<String> {
+        if !self.profile.mixed {
+            return Vec::new();
+        }
+        let has = |name: &str| self.accidents.get(name).is_some_and(|count| *count > 0);
+        let has_regions = self.profile.regions > 1;
+        let is_altered = self
+            .replica_sets()
+            .iter()
+            .any(|set| self.settled_layout.replication(set) != self.first_layout.replication(set));
+        let features = [
+            ("wipe", has("empty disk after a change")),
+            ("upgrade", has("other version")),
+            ("slow link", has("slow records")),
+            ("altered regions", is_altered && has_regions),
+            ("linearizable", self.profile.linearizable),
+            ("watches", self.needs(Need::TimeToWatch)),
+            ("expiry", self.needs(Need::TimeToExpire)),
+            ("CRDTs", has("CRDT: added")),
+            ("Redis", has("redis: done")),
+        ];
+        let names = Vec::from_iter(features.iter().filter(|one| one.1).map(|one| one.0));
+        let mut pairs = Vec::new();
+        for (at, first) in names.iter().enumerate() {
+            pairs.extend(
+                names[at + 1..]
+                    .iter()
+                    .map(|second| format!("{first} + {second}")),
+            );
+        }
+        pairs
+    }
+}
