@@ -153,6 +153,25 @@ fn a_full_node_that_is_behind_serves_as_a_source_and_leaves() {
 }
 
 #[test]
+fn a_full_source_that_is_behind_and_has_lost_a_value_does_not_block_a_bootstrap() {
+    let mut c = Cluster::with_room(3, 1, calm());
+    let (a, b) = ((foreign(1), "a"), (foreign(3), "b"));
+    c.store_record(2, KEY, &record_with(&[a], &[]));
+    fill(&mut c, 2, 100_000);
+    lose_record(&c.disks[2], KEY, true);
+    for at in [0, 1] {
+        c.store_record(at, KEY, &record_with(&[a, b], &[]));
+    }
+    // Node 3 gets both values before its first exchange with node 2.
+    c.unlink(2, 3);
+    change_to(&mut c, 2, &[0, 1, 3]);
+    c.link(2, 3);
+    c.run_for(30 * SECOND);
+    assert_eq!(c.versions(3), (2, None));
+    c.assert_live([3], KEY, &["a", "b"]);
+}
+
+#[test]
 fn full_nodes_that_stay_catch_up_in_their_reserve() {
     let (mut c, keys) = with_one_behind(100_000);
     fill(&mut c, 0, 0);

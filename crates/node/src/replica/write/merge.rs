@@ -237,6 +237,8 @@ impl<W> Replica<W> {
         let has_missed_writes = incoming.is_self_contained() && has_unseen_end(incoming, seen);
         let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
         if source == Source::DryRun {
+            // The bootstrap repeats its exchange for as long as this replica rejects a value.
+            self.queue_check(id, bucket, key, &change.already_seen);
             return Ok(Merged {
                 record,
                 awaits_check: must_wait || has_unknown,
