@@ -226,7 +226,8 @@ fn seeds_with_mixed_features_hold() {
         "upgrade + linearizable",
         "upgrade + Redis",
     ];
-    let seeds = [0];
+    // In seed 137, a nearly full source has lost a value that a new replica already has.
+    let seeds = [8, 54, 102, 137, 2197];
     hold(seeds.map(|seed| (seed, Profile::MIXED)), &sometimes);
 }
 
