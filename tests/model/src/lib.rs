@@ -11,7 +11,7 @@
 //! - [`rules`]: the rules that can be left out. The checker must find a counter-example for each
 //!   such mutant.
 //! - [`run`]: runs the model checker and reports the result.
-//! - [`consensus`]: a separate model of linearizable buckets (L3 to L12, L14).
+//! - [`consensus`]: a separate model of linearizable buckets (L3 to L14).
 //! - [`layouts`]: separate models of how a layout is chosen and changed (R4, R12, A2, A9).
 //! - [`ownership`]: a separate model of write ownership (R19).
 //! - [`witnesses`]: a separate model of which nodes remember a node's commits (R2).

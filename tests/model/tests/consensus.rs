@@ -117,6 +117,20 @@ fn takeovers_are_linearizable() {
 
 #[test]
 #[ignore = "exhaustive"]
+fn expiry_and_tokens_do_not_depend_on_the_clock_of_the_next_owner() {
+    let bounds = Bounds {
+        clocks: [20, 1],
+        ..Bounds::new(3, budget([1, 1], 2, 2))
+    };
+    assert_needs(
+        "clocks",
+        &bounds,
+        &[Defect::UnloggedExpiry, Defect::TokenIsClock],
+    );
+}
+
+#[test]
+#[ignore = "exhaustive"]
 fn duels_are_linearizable() {
     assert_needs("duels", &Bounds::new(3, budget([2, 2], 2, 0)), &[]);
     assert_needs("three writes", &Bounds::new(3, budget([1, 1], 3, 1)), &[]);

@@ -11,14 +11,14 @@ pub(super) type Ballot = u8;
 pub(super) struct Proposal {
     pub(super) ballot: Ballot,
     /// Rises with each entry. A truncation does not change it.
-    pub(super) time: u8,
+    pub(super) sequence: u8,
     pub(super) log: Deltas,
 }
 
 impl Proposal {
     /// Replaces this proposal if the other one is greater.
     pub(super) fn merge(&mut self, other: Proposal) {
-        let rank = |p: &Proposal| (p.ballot, p.time, Reverse(p.log.count_ones()));
+        let rank = |p: &Proposal| (p.ballot, p.sequence, Reverse(p.log.count_ones()));
         if rank(&other) > rank(self) {
             *self = other;
         }

@@ -85,6 +85,10 @@ pub enum Defect {
     JoinerVotesAsNew,
     /// L12: a node may vote for a vnode that it gained before all nodes had responded to it.
     RecoveryCoversChange,
+    /// L13: a get reports a value as expired, but its removal is not logged.
+    UnloggedExpiry,
+    /// L14: a fencing token is the owner's wall clock.
+    TokenIsClock,
     /// A2: all layouts have the majority size of the old one.
     OldQuorumSize,
     /// A2: all layouts have the majority size of the new one.
@@ -124,6 +128,8 @@ pub struct Bounds {
     pub joiner: Option<usize>,
     /// The two nodes that may propose, at any time and without each other's permission.
     pub proposers: [usize; 2],
+    /// Their wall clocks, which are the lower bounds of their sequence numbers.
+    pub clocks: [u8; 2],
     /// The events of a whole run, including its script.
     pub budget: Budget,
     /// Whether the sync of an owner's vote is a step of its own, which may follow other votes.
@@ -160,6 +166,7 @@ impl Bounds {
             dead: 0,
             joiner: None,
             proposers: [0, replicas - 1],
+            clocks: [0; 2],
             budget,
             delays_syncs: false,
             script: Vec::new(),

@@ -15,7 +15,8 @@ pub enum Batch {
     Write,
     /// A get, and then a write.
     ReadWrite,
-    /// A write, and then a get that shows it.
+    /// A write, and then a get that shows it. A get that finds an expired value is such a batch:
+    /// the write is its removal (L13).
     WriteRead,
     /// Two writes.
     TwoWrites,
@@ -98,9 +99,18 @@ impl Proposer {
             self.read = Some(history.read(view));
         }
         for _ in 0..batch.writes() {
-            self.proposal.time += 1;
-            let delta = history.write(view, self.proposal.time);
+            let clock = bounds.clocks[usize::from(self.proposal.ballot % 2)];
+            self.proposal.sequence = clock.max(self.proposal.sequence + 1);
+            let token = if bounds.has(Defect::TokenIsClock) {
+                clock
+            } else {
+                self.proposal.sequence
+            };
+            let delta = history.write(view, token);
             view |= delta;
+            if batch == Batch::WriteRead && bounds.has(Defect::UnloggedExpiry) {
+                continue;
+            }
             self.proposal.log |= delta;
             self.waiting |= delta;
         }
