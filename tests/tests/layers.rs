@@ -110,7 +110,7 @@ fn protocol() {
     let layers = &[
         "backoff codec fair_queue flow node_set lifecycle replica_sets",
         "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
-         regions repair trace value",
+         lock regions repair trace value",
         "bucket_group key_change",
         "consensus",
         "coverage explanation openapi options quorum_timeout",

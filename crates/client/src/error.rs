@@ -32,7 +32,7 @@ use crate::value::Found;
 /// | `Lost`, `TimedOut` | yes | if it is a write | See below |
 /// | `Contended` | yes | no | Try again, or use a counter, set or map |
 /// | `Locked` | yes | no | Try again, or wait longer |
-/// | `LockLost` | no | if its write got no token | Check the work: it may have had no lock |
+/// | `LockLost` | no | no | Check the work: it may have had no lock |
 /// | `Siblings` | no | no | Merge them with `resolve` or `update_json` |
 /// | `InvalidRequest`, `Unreadable` | no | no | Correct the program |
 /// | `Unexpected` | no | if it is a write | Use compatible releases of client and nodes |
@@ -159,20 +159,20 @@ pub enum Error {
         key: String,
     },
     /// Another client held the lock until the timeout.
-    #[error("the lock '{key}' is held by another client")]
+    #[error("the lock '{key}' is held by {holder}")]
     #[non_exhaustive]
     Locked {
         /// The key of the lock.
         key: String,
+        /// The holder's name, by default its host name and process id.
+        holder: String,
     },
     /// The key of a lock was taken over, deleted or overwritten, or its bucket was dropped.
-    #[error("the lock '{key}' was lost, because {}", loss(*write))]
+    #[error("the lock '{key}' was lost: it was taken over or deleted")]
     #[non_exhaustive]
     LockLost {
         /// The key of the lock.
         key: String,
-        /// Whether a write of the lock was stored, but returned no fencing token.
-        write: bool,
     },
     /// A node sent an answer that does not fit the request.
     #[error("{node} answered {what}: are client and nodes built from compatible releases?")]
@@ -218,7 +218,6 @@ impl Error {
             Error::QuorumTimeout { timeout, .. } => timeout.may_have_written,
             Error::Lost { write, .. }
             | Error::TimedOut { write, .. }
-            | Error::LockLost { write, .. }
             | Error::Unexpected { write, .. } => *write,
             Error::Config(_)
             | Error::Credentials { .. }
@@ -229,6 +228,7 @@ impl Error {
             | Error::Siblings(_)
             | Error::Unreadable { .. }
             | Error::Contended { .. }
+            | Error::LockLost { .. }
             | Error::Locked { .. } => false,
         }
     }
@@ -273,14 +273,6 @@ fn outcome(write: bool) -> &'static str {
         "the outcome is unknown: the write may or may not have happened"
     } else {
         "nothing was changed"
-    }
-}
-
-fn loss(write: bool) -> &'static str {
-    if write {
-        "its bucket is no longer linearizable; the value of the lock was stored there"
-    } else {
-        "its key no longer names this holder"
     }
 }
 
@@ -379,7 +371,11 @@ mod tests {
                 reason: text(),
             },
             Error::Contended { key: text() },
-            Error::Locked { key: text() },
+            Error::Locked {
+                key: text(),
+                holder: text(),
+            },
+            Error::LockLost { key: text() },
         ];
         for is in [false, true] {
             errors.push(unavailable(is));
@@ -391,10 +387,6 @@ mod tests {
             });
             errors.push(Error::TimedOut {
                 after: Duration::from_secs(5),
-                write: is,
-            });
-            errors.push(Error::LockLost {
-                key: text(),
                 write: is,
             });
             errors.push(Error::Unexpected {

@@ -1,43 +1,34 @@
 //! Locks with leases and fencing tokens, on a key of a linearizable bucket.
 //!
-//! The value is `{"holder":"ID","lease_ms":15000}`, as in the Python client. Each write of a lock
-//! is a compare-and-set on what a read has just returned. So the next read resolves an unknown
-//! outcome, and a late write cannot replace the value of another holder.
-//!
-//! No clocks are compared. The holder counts its lease from before its last confirmed write. A
-//! waiter counts the same lease from after it has first read that write, or a later one.
+//! The key's owner decides who holds the lock (`docs/design/locks.md`). The client repeats its
+//! request until it is granted, and then renews its lease. It counts the lease from before it sent
+//! the last confirmed request, so the lease always ends here first.
 
 use std::future::IntoFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use serde::{Deserialize, Serialize};
+use quorate_notify::Target;
+use quorate_protocol::{
+    Action, Answer, KeyWrite, LOCK_LEASE_MS_DEFAULT, LockClient, LockOperation, LockOutcome,
+    Refusal, Request, Write,
+};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::Bucket;
-use crate::entry::parse;
 use crate::error::Error;
-use crate::refusal::Refusal;
-use crate::requests::{Pending, given_twice};
-use crate::writes::ms;
-
-const LEASE_MIN: Duration = Duration::from_secs(1);
-const LEASE_MAX: Duration = Duration::from_secs(24 * 3600);
+use crate::requests::{Pending, given_twice, unexpected};
 
 /// The holder uses this part of its lease. The rest is a margin for clock drift and late timers.
 const USABLE: f64 = 0.9;
 /// The holder renews after a quarter of its lease. This fraction is then still usable.
 const RENEW_BELOW: f64 = USABLE - 0.25;
 
-/// The key expires this long after its lease. Expiry depends on the clocks of the nodes, so it only
-/// cleans up.
-const CLEANUP_AFTER: Duration = Duration::from_secs(3600);
-
 /// How often the holder reads its clocks. Timers do not count the time of a system suspend.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(100);
-/// The mean pause between two attempts.
+/// The mean pause after a failed request.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a release is retried.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,14 +58,14 @@ impl Bucket {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidRequest`] if the bucket is not linearizable. [`Error::Unreadable`] if the
-    /// key has a value that is not a lock. After the timeout, [`Error::Locked`], or the error of
-    /// the last attempt if that has failed. [`Error::LockLost`] if the bucket was dropped just
-    /// before the write.
+    /// [`Error::InvalidRequest`] if the lease or the name is invalid, or the client is in a
+    /// session. [`Error::Refused`] if the bucket is not linearizable, or the key has another value.
+    /// After the timeout, [`Error::Locked`], or the error of the last attempt if that has failed.
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
         LockRequest {
             bucket: self.clone(),
             key: key.into(),
+            name: None,
             lease: None,
             timeout: None,
             invalid: None,
@@ -82,16 +73,17 @@ impl Bucket {
     }
 }
 
-/// The acquisition of a lock under construction: await it to wait for the lock. Waiters poll, and
-/// get the lock in no particular order.
+/// The acquisition of a lock under construction: await it to wait for the lock. Waiters get the
+/// lock in arrival order. Dropping the future leaves the queue.
 ///
-/// If it fails, or if the future is dropped, its write may still take effect. Other clients then
-/// wait for one lease.
+/// If it fails or is dropped, a delayed request may still take effect. Other clients then wait for
+/// one lease.
 #[must_use = "a lock is acquired when the request is awaited"]
 #[derive(Clone, Debug)]
 pub struct LockRequest {
     bucket: Bucket,
     key: String,
+    name: Option<String>,
     lease: Option<Duration>,
     timeout: Option<Duration>,
     /// The first invalid argument.
@@ -105,15 +97,19 @@ impl LockRequest {
         if self.lease.replace(lease).is_some() {
             self.invalid.get_or_insert(given_twice("lease"));
         }
-        if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
-            let reason = "a lease must be from 1 second to 1 day";
-            self.invalid.get_or_insert(reason.to_owned());
+        self
+    }
+
+    /// The name that other clients see in [`Error::Locked`]: 1 to 128 bytes. The default is the
+    /// host name and the process id.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        if self.name.replace(name.into()).is_some() {
+            self.invalid.get_or_insert(given_twice("name"));
         }
         self
     }
 
-    /// No attempt begins after this time, so zero means one attempt. By default, there is no limit.
-    /// Only a request that waits for a whole lease takes the lock over from a failed holder.
+    /// How long to wait for the lock. Zero makes one attempt. By default, there is no limit.
     pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         if self.timeout.is_some() {
             self.invalid.get_or_insert(given_twice("timeout"));
@@ -126,20 +122,39 @@ impl LockRequest {
         if let Some(reason) = self.invalid {
             return Err(Error::InvalidRequest { reason });
         }
-        let began = Instant::now();
-        let mut waiter = Waiter::new(self.bucket, self.key, self.lease);
-        loop {
-            let error = match waiter.try_acquire().await {
-                Ok(grant) => return Ok(Lock::hold(waiter.claim, grant)),
-                Err(error) if is_conflict(&error) => waiter.claim.locked(),
-                Err(error) => error,
-            };
-            let is_over = self.timeout.is_some_and(|most| began.elapsed() >= most);
-            if is_over || !error.is_retryable() {
-                return Err(error);
-            }
-            pause().await;
+        if self.bucket.client.is_in_session() {
+            let reason = "locks do not support sessions: lock without the session".to_owned();
+            return Err(Error::InvalidRequest { reason });
         }
+        let claim = Claim {
+            bucket: self.bucket,
+            key: self.key,
+            id: format!("{:032x}", rand::random::<u128>()),
+            lease: self.lease.unwrap_or(Lock::LEASE_DEFAULT),
+        };
+        let patience = self.timeout.unwrap_or(Duration::MAX);
+        let operation = LockOperation::Acquire {
+            client: LockClient {
+                id: claim.id.clone(),
+                name: self.name.unwrap_or_else(default_name),
+                lease_ms: claim.lease.as_millis().try_into().unwrap_or(u32::MAX),
+            },
+            waits: !patience.is_zero(),
+        };
+        operation
+            .validate()
+            .map_err(|reason| Error::InvalidRequest { reason })?;
+        let mut guard = ReleaseOnDrop(Some(claim.clone()));
+        let result = claim.acquire(&operation, patience).await;
+        if result
+            .as_ref()
+            .is_err_and(|error| !patience.is_zero() || error.may_have_happened())
+        {
+            // Leaves the queue. If this fails, other clients wait for one lease.
+            let _ = claim.send(LockOperation::Release(claim.id.clone())).await;
+        }
+        guard.0 = None;
+        Ok(Lock::hold(claim, result?))
     }
 }
 
@@ -168,7 +183,7 @@ pub struct Lock {
 
 impl Lock {
     /// The lease of a lock whose request sets none.
-    pub const LEASE_DEFAULT: Duration = Duration::from_secs(15);
+    pub const LEASE_DEFAULT: Duration = Duration::from_millis(LOCK_LEASE_MS_DEFAULT as u64);
 
     fn hold(claim: Claim, grant: Grant) -> Lock {
         let lease = Arc::new(Lease {
@@ -226,7 +241,7 @@ impl Lock {
     /// # Errors
     ///
     /// [`Error::LockLost`] if the key no longer names this holder, so that another client may have
-    /// held the lock. The errors of any read or write, after five seconds of retries. Other clients
+    /// held the lock. The error of the last request, after five seconds of retries. Other clients
     /// then wait for at most one lease.
     pub async fn release(self) -> Result<(), Error> {
         drop(self.guard);
@@ -239,20 +254,7 @@ impl Lock {
     }
 }
 
-/// The value of the key.
-#[derive(Serialize, Deserialize)]
-struct Record {
-    holder: String,
-    lease_ms: u64,
-}
-
-/// The value that a read has returned.
-struct Current {
-    record: Record,
-    dot: String,
-}
-
-/// A confirmed write of the lock.
+/// A confirmed acquisition.
 #[derive(Clone, Copy)]
 struct Grant {
     token: u64,
@@ -260,10 +262,11 @@ struct Grant {
 }
 
 /// The requests of one client for a lock.
+#[derive(Clone)]
 struct Claim {
     bucket: Bucket,
     key: String,
-    holder: String,
+    id: String,
     lease: Duration,
 }
 
@@ -273,49 +276,72 @@ impl Claim {
         (self.lease / 4).clamp(Duration::from_secs(1), Duration::from_secs(5))
     }
 
-    async fn read(&self) -> Result<Option<Current>, Error> {
-        let get = self.bucket.get(&self.key).timeout(self.request_timeout());
-        let Some(found) = get.await? else {
-            return Ok(None);
-        };
-        let record = found.one().and_then(|value| parse(&self.key, value));
-        let record = record.map_err(|_| Error::Unreadable {
-            key: self.key.clone(),
-            reason: "this key is not a lock".to_owned(),
-        })?;
-        let dot = found.siblings[0].dot.clone();
-        Ok(Some(Current { record, dot }))
-    }
-
-    /// The dot of the value, if that names this holder.
-    async fn own_dot(&self) -> Result<Option<String>, Error> {
-        match self.read().await {
-            Ok(Some(current)) if current.record.holder == self.holder => Ok(Some(current.dot)),
-            Ok(_) | Err(Error::Unreadable { .. }) => Ok(None),
-            Err(error) => Err(error),
+    async fn send(&self, operation: LockOperation) -> Result<LockOutcome, Error> {
+        let write = KeyWrite::new(&*self.bucket.name, &self.key, Action::Lock(operation));
+        let (request, limit) = (Request::Write(Write::one(write)), self.request_timeout());
+        match self
+            .bucket
+            .client
+            .call_explained(request, Some(limit))
+            .await
+            .result?
+        {
+            Answer::Lock(outcome) => Ok(outcome),
+            other => Err(unexpected(&other, true)),
         }
     }
 
-    /// Replaces the value with this dot. Without a dot, the key must be absent.
-    async fn write(&self, dot: Option<String>) -> Result<Grant, Error> {
-        let record = Record {
-            holder: self.holder.clone(),
-            lease_ms: ms(self.lease),
-        };
-        let put = self.bucket.put_json(&self.key, &record);
-        let put = put.ttl(self.lease + CLEANUP_AFTER);
-        let put = match dot {
-            Some(dot) => put.if_match(dot),
-            None => put.if_absent(),
-        };
-        let asked = Moment::now();
-        let written = put.timeout(self.request_timeout()).fenced().await?;
-        let token = written.fencing_token();
-        let token = token.ok_or_else(|| Error::LockLost {
-            key: self.key.clone(),
-            write: true,
-        })?;
-        Ok(Grant { token, asked })
+    /// Repeats the request until it is granted, or until an attempt fails after `patience`.
+    async fn acquire(&self, operation: &LockOperation, patience: Duration) -> Result<Grant, Error> {
+        let (began, mut watch) = (Instant::now(), None);
+        loop {
+            let asked = Moment::now();
+            let outcome = self.send(operation.clone()).await;
+            let left = patience.saturating_sub(began.elapsed());
+            let error = match outcome {
+                Ok(LockOutcome::Acquired { token }) if asked.elapsed() < self.lease / 2 => {
+                    return Ok(Grant { token, asked });
+                }
+                // After a late response, too little of the lease remains for the first renewal.
+                Ok(LockOutcome::Acquired { .. }) => Error::TimedOut {
+                    after: self.lease / 2,
+                    write: true,
+                },
+                Ok(LockOutcome::Busy(busy)) if left.is_zero() => Error::Locked {
+                    key: self.key.clone(),
+                    holder: busy.holder,
+                },
+                Ok(LockOutcome::Busy(busy)) => {
+                    let watch = watch.get_or_insert_with(|| {
+                        let target = Target::Key(self.key.clone());
+                        self.bucket
+                            .client
+                            .watches()
+                            .watch(&self.bucket.name, target, || ())
+                    });
+                    let _ = timeout(left, watch.wait_for_lock(&self.id, &busy)).await;
+                    continue;
+                }
+                Ok(other) => unexpected(&Answer::Lock(other), true),
+                Err(error) => error,
+            };
+            if left.is_zero() || !error.is_retryable() {
+                return Err(error);
+            }
+            pause().await;
+        }
+    }
+
+    /// Sends a renewal or a release. Returns whether the lock still had this client.
+    async fn send_as_holder(&self, operation: LockOperation) -> Result<bool, Error> {
+        match self.send(operation).await {
+            // The key was overwritten, or the bucket was dropped.
+            Err(Error::Refused {
+                refusal: Refusal::Conflict(_) | Refusal::NotFound(_) | Refusal::Impossible(_),
+                ..
+            }) => Ok(false),
+            outcome => Ok(outcome? == LockOutcome::Done),
+        }
     }
 
     /// Returns when the lease is lost.
@@ -325,135 +351,53 @@ impl Claim {
             if lease.remaining().is_zero() {
                 return;
             }
-            if let Err(error) = self.renew(lease).await {
-                tracing::debug!(key = %self.key, %error, "cannot renew the lease of a lock");
-                pause().await;
+            let asked = Moment::now();
+            match self
+                .send_as_holder(LockOperation::Renew(self.id.clone()))
+                .await
+            {
+                Ok(true) => lease.extend(asked),
+                Ok(false) => lease.end(),
+                Err(error) => {
+                    tracing::debug!(key = %self.key, %error, "cannot renew the lease of a lock");
+                    pause().await;
+                }
             }
         }
-    }
-
-    async fn renew(&self, lease: &Lease) -> Result<(), Error> {
-        match self.own_dot().await? {
-            Some(dot) => lease.extend(self.write(Some(dot)).await?.asked),
-            None => lease.end(),
-        }
-        Ok(())
     }
 
     async fn release(&self) -> Result<(), Error> {
         let began = Instant::now();
-        let mut may_have_deleted = false;
-        // A renewal that is still in flight can make the condition fail.
-        while let Err(error) = self.delete(may_have_deleted).await {
-            may_have_deleted |= error.may_have_happened();
-            let may_succeed = error.is_retryable() || is_conflict(&error);
-            if !may_succeed || began.elapsed() >= RELEASE_TIMEOUT {
-                return Err(error);
+        let mut may_have_released = false;
+        loop {
+            match self
+                .send_as_holder(LockOperation::Release(self.id.clone()))
+                .await
+            {
+                Ok(was_held) if was_held || may_have_released => return Ok(()),
+                Ok(_) => {
+                    return Err(Error::LockLost {
+                        key: self.key.clone(),
+                    });
+                }
+                Err(error) if error.is_retryable() && began.elapsed() < RELEASE_TIMEOUT => {
+                    may_have_released |= error.may_have_happened();
+                    pause().await;
+                }
+                Err(error) => return Err(error),
             }
-            pause().await;
         }
-        Ok(())
-    }
-
-    /// A key that does not name this holder means a loss, unless an earlier delete may explain it.
-    async fn delete(&self, may_have_deleted: bool) -> Result<(), Error> {
-        if let Some(dot) = self.own_dot().await? {
-            let delete = self.bucket.delete(&self.key).if_match(dot);
-            delete.timeout(self.request_timeout()).await?;
-        } else if !may_have_deleted {
-            let key = self.key.clone();
-            return Err(Error::LockLost { key, write: false });
-        }
-        Ok(())
-    }
-
-    fn locked(&self) -> Error {
-        let key = self.key.clone();
-        Error::Locked { key }
-    }
-
-    async fn check_bucket(&self) -> Result<(), Error> {
-        let bucket = self.bucket.properties().await?;
-        if bucket.0.consistency.is_linearizable() {
-            return Ok(());
-        }
-        let name = &self.bucket.name;
-        let reason = if bucket.0.created {
-            format!(
-                "locks need a linearizable bucket, and '{name}' is not one: create another with \
-                 `quorate bucket create NAME --consistency linearizable`"
-            )
-        } else {
-            format!(
-                "locks need a linearizable bucket, and '{name}' was never created: create it with \
-                 `quorate bucket create {name} --consistency linearizable`"
-            )
-        };
-        Err(Error::InvalidRequest { reason })
     }
 }
 
-/// A client that waits for a lock.
-struct Waiter {
-    claim: Claim,
-    /// The holder id of each attempt begins with this. The ids differ, so that the holder cannot
-    /// take the late write of an earlier attempt for its own lease.
-    id: String,
-    attempts: u64,
-    is_bucket_checked: bool,
-    /// The dot of another holder's value, and when a read first returned it.
-    seen: Option<(String, Instant)>,
-}
+/// Leaves the queue in the background if an acquisition is cancelled.
+struct ReleaseOnDrop(Option<Claim>);
 
-impl Waiter {
-    fn new(bucket: Bucket, key: String, lease: Option<Duration>) -> Waiter {
-        Waiter {
-            claim: Claim {
-                bucket,
-                key,
-                holder: String::new(),
-                lease: lease.unwrap_or(Lock::LEASE_DEFAULT),
-            },
-            id: format!("{:032x}", rand::random::<u128>()),
-            attempts: 0,
-            is_bucket_checked: false,
-            seen: None,
+impl Drop for ReleaseOnDrop {
+    fn drop(&mut self) {
+        if let (Some(claim), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(async move { claim.release().await });
         }
-    }
-
-    async fn try_acquire(&mut self) -> Result<Grant, Error> {
-        let is_first = !self.is_bucket_checked;
-        if is_first {
-            self.claim.check_bucket().await?;
-            self.is_bucket_checked = true;
-        }
-        let current = self.claim.read().await?;
-        if current.as_ref().is_some_and(|now| !self.may_replace(now)) {
-            return Err(self.claim.locked());
-        }
-        // The bucket may have been dropped during the wait. A write would create an eventual one.
-        if !is_first {
-            self.claim.check_bucket().await?;
-        }
-        self.attempts += 1;
-        self.claim.holder = format!("{}-{}", self.id, self.attempts);
-        let grant = self.claim.write(current.map(|now| now.dot)).await?;
-        // After a late answer, too little of the lease remains for the first renewal.
-        let after = self.claim.lease / 2;
-        if grant.asked.elapsed() >= after {
-            return Err(Error::TimedOut { after, write: true });
-        }
-        Ok(grant)
-    }
-
-    /// Whether the value is unchanged for its holder's lease, or is from an earlier attempt. Such
-    /// an attempt has returned no fencing token, so the waiter has to write again.
-    fn may_replace(&mut self, current: &Current) -> bool {
-        self.seen.take_if(|seen| seen.0 != current.dot);
-        let first_read = || (current.dot.clone(), Instant::now());
-        let since = self.seen.get_or_insert_with(first_read).1;
-        let lease = Duration::from_millis(current.record.lease_ms);
-        since.elapsed() >= lease || current.record.holder.starts_with(&self.id)
     }
 }
 
@@ -461,7 +405,7 @@ impl Waiter {
 #[derive(Debug)]
 struct Lease {
     usable: Duration,
-    /// When the last confirmed write was sent. `None` once the lease is lost.
+    /// When the last confirmed request was sent. `None` once the lease is lost.
     start: Mutex<Option<Moment>>,
 }
 
@@ -523,11 +467,16 @@ impl Moment {
     }
 }
 
-fn is_conflict(error: &Error) -> bool {
-    error.refusal() == Some(Refusal::ConditionFailed)
+/// The host name and the process id. The standard library has no function for the former.
+fn default_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    let host =
+        host.or_else(|_| std::env::var("HOSTNAME").or_else(|_| std::env::var("COMPUTERNAME")));
+    let host = host.as_deref().map_or("unknown host", str::trim);
+    format!("{host:.64} (pid {})", std::process::id())
 }
 
-/// The jitter keeps waiters from polling in step.
+/// The jitter keeps clients from retrying in step.
 async fn pause() {
     let jitter = 0.5 + rand::random::<f64>();
     sleep(PAUSE.mul_f64(jitter)).await;

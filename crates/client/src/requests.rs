@@ -131,7 +131,7 @@ impl Draft<Write> {
             Action::Put(new) => new.iter_mut().for_each(|new| new.lifetime = Some(lifetime)),
             Action::Change(change) => change.lifetime = Some(lifetime),
             Action::Expire(before) => *before = lifetime,
-            Action::Delete => {}
+            Action::Delete | Action::Lock(_) => {}
         }
     }
 

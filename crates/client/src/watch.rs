@@ -157,7 +157,7 @@ impl Bucket {
 
 impl Client {
     /// The watches of this client and its clones.
-    fn watches(&self) -> Arc<Watches> {
+    pub(crate) fn watches(&self) -> Arc<Watches> {
         let known = self.shared.watches.lock();
         let mut known = known.unwrap_or_else(PoisonError::into_inner);
         known.upgrade().unwrap_or_else(|| {

@@ -152,7 +152,7 @@ impl Schema {
         }
         self.parked_requests = rest;
         for node in late {
-            cx.request_bucket_table(node);
+            cx.retry_bucket_table(node);
         }
     }
 }

@@ -29,6 +29,7 @@ mod backlogs;
 mod cluster;
 mod cursor;
 mod feed;
+mod lock;
 mod reads;
 mod target;
 mod throttle;

@@ -12,6 +12,7 @@ use crate::codec;
 use crate::explanation::{ClusterStatus, Explanation};
 use crate::layouts::{BootstrapThrottle, KnownLayouts};
 use crate::listing::{KeyContent, Listing};
+use crate::lock::LockOutcome;
 use crate::notify::Notifications;
 use crate::quorum_timeout::{QuorumCause, QuorumTimeout};
 use crate::regions::{Named, RegionReplicas};
@@ -101,6 +102,8 @@ pub enum Answer {
         /// The fencing token. It is greater than that of each earlier write to any of these keys.
         token: u64,
     },
+    /// The result of an operation on a lock.
+    Lock(LockOutcome),
 }
 
 /// An answer inside another answer. It is encoded separately, so that messages do not nest. A peer
@@ -281,6 +284,7 @@ impl Answer {
             Answer::InSession(_) => "InSession",
             Answer::Notifications(_) => "Notifications",
             Answer::Appended(_) => "Appended",
+            Answer::Lock(_) => "Lock",
             Answer::Refused(_) => "Refused",
             Answer::QuorumTimeout(_) => "QuorumTimeout",
         }

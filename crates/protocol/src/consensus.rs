@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::ids::VnodeId;
+use crate::ids::{BucketId, VnodeId};
 use crate::key_change::KeyChange;
 use crate::layouts::Ballot;
 
@@ -28,19 +28,33 @@ pub struct LogEntry {
 pub struct Proposal {
     /// The ballot of the proposer.
     pub ballot: Ballot,
-    /// The logical time of the vnode, in microseconds since the Unix epoch. It rises with each
-    /// write. No fencing token is greater.
-    pub time_us: u64,
+    /// The sequence number, which rises with each entry. No fencing token is greater. The wall
+    /// clock is only its lower bound, so it must never be read as a time.
+    pub sequence: u64,
     /// The entries that a majority may not have merged yet, the oldest first.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub log: Vec<LogEntry>,
 }
 
+/// The ballot and the sequence number of a proposal.
+pub type ProposalVersion = (Ballot, u64);
+
 impl Proposal {
     /// The position of a proposal in the order of all proposals of its vnode.
     #[must_use]
-    pub fn version(&self) -> (Ballot, u64) {
-        (self.ballot, self.time_us)
+    pub fn version(&self) -> ProposalVersion {
+        (self.ballot, self.sequence)
+    }
+
+    /// The copy to send to a replica that has the version `known`. It is the default proposal if
+    /// that replica does not need the log.
+    #[must_use]
+    pub fn unless_known(&self, known: ProposalVersion) -> Proposal {
+        if self.version() > known || self.log.is_empty() {
+            self.clone()
+        } else {
+            Proposal::default()
+        }
     }
 
     /// Whether this proposal replaces another one. Two proposals with the same version differ only
@@ -113,7 +127,14 @@ pub struct ConsensusRequest {
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Phase {
     /// Promise to reject all lower ballots, and return your accepted proposal.
-    Prepare(Ballot),
+    Prepare {
+        /// The ballot.
+        ballot: Ballot,
+        /// The proposal that the proposer has already. See [`Proposal::unless_known`].
+        known: ProposalVersion,
+        /// The largest log for which the proposer's retransmission timer allows, in bytes.
+        bytes_max: u32,
+    },
     /// Accept this proposal, and merge its chosen entries into your records.
     Accept {
         /// The proposal.
@@ -122,6 +143,10 @@ pub enum Phase {
         chosen: u32,
         /// Whether a nearly full disk must use its reserve, because no majority is left otherwise.
         uses_reserve: bool,
+        /// The bucket generations that the round's requests have used. An acceptor refuses if it
+        /// knows a later one.
+        #[cfg_attr(test, proptest(strategy = "few()"))]
+        buckets: Vec<BucketId>,
     },
 }
 
@@ -130,7 +155,7 @@ impl Phase {
     #[must_use]
     pub fn ballot(&self) -> Ballot {
         match self {
-            Phase::Prepare(ballot) => *ballot,
+            Phase::Prepare { ballot, .. } => *ballot,
             Phase::Accept { proposal, .. } => proposal.ballot,
         }
     }
@@ -140,7 +165,7 @@ impl ConsensusRequest {
     /// The changes of all entries in the request.
     pub fn changes(&self) -> impl Iterator<Item = &KeyChange> {
         let log = match &self.phase {
-            Phase::Prepare(_) => &[][..],
+            Phase::Prepare { .. } => &[][..],
             Phase::Accept { proposal, .. } => &proposal.log,
         };
         log.iter().flat_map(|entry| &entry.changes)
@@ -150,7 +175,7 @@ impl ConsensusRequest {
     #[must_use]
     pub fn chosen(&self) -> &[LogEntry] {
         match &self.phase {
-            Phase::Prepare(_) => &[],
+            Phase::Prepare { .. } => &[],
             Phase::Accept {
                 proposal, chosen, ..
             } => proposal.log.get(..*chosen as usize).unwrap_or_default(),
@@ -174,4 +199,7 @@ pub enum Vote {
     Accepted,
     /// It has promised this higher ballot.
     Rejected(Ballot),
+    /// Its log has this many bytes, which exceeds the limit in the `Prepare`. The vote does not
+    /// count without the log.
+    LogTooLarge(u32),
 }

@@ -9,6 +9,8 @@ use crate::arbitrary::*;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Symptom {
+    /// Most of its observers in other regions get late responses from it.
+    SlowLink,
     /// It is a latency outlier in its region.
     Slow,
     /// Other nodes lose their connections to it again and again.
@@ -24,6 +26,7 @@ impl Symptom {
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
+            Symptom::SlowLink => "it responds very slowly to other regions",
             Symptom::Slow => "it answers much more slowly than the other nodes",
             Symptom::Flapping => "it is flapping between up and down",
             Symptom::SyncsHang => "syncs of its disk hang",

@@ -27,6 +27,7 @@ mod layouts;
 mod lifecycle;
 mod lifetime;
 mod listing;
+mod lock;
 mod maintenance;
 mod message;
 mod node_set;
@@ -62,7 +63,7 @@ pub use certificates::{
     CERTIFICATE_BYTES_MAX, CertificateAnswer, CertificateMessage, CertificateRequest,
 };
 pub use consensus::{
-    AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, Vote,
+    AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, ProposalVersion, Vote,
 };
 pub use coverage::{Coverage, last_region_text};
 pub use explanation::{
@@ -88,6 +89,10 @@ pub use lifetime::{
 pub use listing::{
     KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Scan,
     ScanEntry, Scanned, TypedValue,
+};
+pub use lock::{
+    LOCK_LEASE_MS, LOCK_LEASE_MS_DEFAULT, LOCK_NAME_BYTES_MAX, LOCK_WAITERS_MAX, LockBusy,
+    LockClient, LockOperation, LockOutcome, LockRecord,
 };
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, HandshakeRequest, HandshakeResponse,

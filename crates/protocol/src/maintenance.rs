@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::bucket::BucketEntry;
 use crate::codec;
-use crate::consensus::AcceptorReport;
+use crate::consensus::{AcceptorReport, ProposalVersion};
 use crate::health::HealthReport;
 use crate::ids::{BucketId, VnodeId};
 use crate::layouts::Promise;
@@ -158,8 +158,8 @@ pub struct RootRequest {
     /// Whether to return the dots that the vnode has seen. The sender has lost state and adopts
     /// them.
     pub seen: bool,
-    /// Whether to return the state of the acceptor, because the vnode is linearizable.
-    pub acceptor: bool,
+    /// Asks for the acceptor state of a linearizable vnode. The sender has this proposal already.
+    pub acceptor: Option<ProposalVersion>,
 }
 
 /// Asks for the contents of ranges of a vnode's Merkle tree.

@@ -30,6 +30,8 @@ impl Write {
             // A context does not help, because the sender does not know the kind of the bucket. In
             // kind `lww`, the duplicate gets a later timestamp, and wins.
             Action::Put(_) | Action::Delete | Action::Expire(_) => false,
+            // The caller retries, because it counts its lease from the last attempt.
+            Action::Lock(_) => false,
         };
         let mut retry = self.keys.iter().all(is_safe).then(|| self.clone())?;
         for key in &mut retry.keys {

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::lifetime::Lifetime;
+use crate::lock::LockOperation;
 use crate::options::Options;
 use crate::value::Value;
 
@@ -69,6 +70,9 @@ pub enum Action {
     /// Changes only the expiry time of the value. The coordinator first reads the value from a
     /// quorum. If there is none, the answer is [`KeyAnswer::Absent`](crate::KeyAnswer::Absent).
     Expire(Lifetime),
+    /// Operates on a lock. The write must have no other key, no context, no condition and no
+    /// session. The answer is [`Answer::Lock`](crate::Answer::Lock).
+    Lock(LockOperation),
 }
 
 /// A value to be stored.
@@ -173,7 +177,7 @@ impl KeyWrite {
                 Action::Put(values) => values.iter().any(keeps_expiry),
                 Action::Delete => self.context.as_ref().is_none_or(Bytes::is_empty),
                 Action::Change(change) => change.operations.iter().any(reads),
-                Action::Expire(_) => true,
+                Action::Expire(_) | Action::Lock(_) => true,
             }
     }
 
@@ -214,6 +218,7 @@ impl Action {
             Action::Delete => "delete",
             Action::Change(_) => "change",
             Action::Expire(_) => "expire",
+            Action::Lock(_) => "lock",
         }
     }
 
@@ -223,7 +228,7 @@ impl Action {
         match self {
             Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
             Action::Change(change) => change.operations.iter().map(Bytes::len).sum(),
-            Action::Delete | Action::Expire(_) => 0,
+            Action::Delete | Action::Expire(_) | Action::Lock(_) => 0,
         }
     }
 }

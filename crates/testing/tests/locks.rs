@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Bucket, Consistency, Error};
+use quorate_client::{Bucket, Consistency, Error, Lock};
 use quorate_testing::Cluster;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -52,10 +52,12 @@ async fn renewals_keep_a_lock_until_it_is_dropped() -> Result<(), Error> {
     let lock = locks.lock("k").lease(LEASE).await?;
     let second = locks.lock("k").timeout(2 * LEASE).await;
     assert!(matches!(second, Err(Error::Locked { .. })), "{second:?}");
+    let pid = format!("(pid {})", std::process::id());
+    assert!(second.unwrap_err().to_string().ends_with(&pid));
     assert!(lock.is_held());
     let value: Option<Value> = locks.get_json("k").await?;
     let value = value.expect("it is held");
-    assert!(value["holder"].is_string() && value["lease_ms"] == 2_000);
+    assert_eq!(value["holder"]["lease_ms"], 2_000);
 
     drop(lock);
     let began = Instant::now();
@@ -67,17 +69,37 @@ async fn renewals_keep_a_lock_until_it_is_dropped() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn a_waiter_takes_over_after_the_lease_of_the_holder() -> Result<(), Error> {
+async fn a_notification_wakes_the_next_waiter_and_a_cancelled_one_leaves() -> Result<(), Error> {
     let cluster = Cluster::start(3);
     let locks = create(&cluster).await?;
-    let failed = json!({ "holder": "failed", "lease_ms": 3_000 });
-    let written = locks.put_json("k", &failed).fenced().await?;
-    let earlier = written.fencing_token();
-    let began = Instant::now();
-    let lock = locks.lock("k").lease(LEASE).timeout(WAIT_MAX).await?;
-    assert!(began.elapsed() >= Duration::from_secs(3));
-    assert!(lock.fencing_token() > earlier.expect("the bucket is linearizable"));
-    lock.release().await
+    let queue_is = async |names: &[&str]| {
+        let began = Instant::now();
+        loop {
+            let lock: Value = locks.get_json("k").await.unwrap().unwrap();
+            let waiters = lock["waiters"].as_array().unwrap().iter();
+            if waiters
+                .map(|it| it["name"].as_str().unwrap())
+                .eq(names.iter().copied())
+            {
+                return;
+            }
+            assert!(began.elapsed() < Lock::LEASE_DEFAULT / 2, "{lock}");
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let first = locks.lock("k").await?;
+    let cancelled = tokio::spawn(locks.lock("k").name("b").into_future());
+    queue_is(&["b"]).await;
+    let next = tokio::spawn(locks.lock("k").name("c").into_future());
+    queue_is(&["b", "c"]).await;
+    cancelled.abort();
+    queue_is(&["c"]).await;
+    first.release().await?;
+    // Without a notification, the waiter would repeat its request after five seconds.
+    let next = timeout(Duration::from_secs(4), next)
+        .await
+        .expect("it is woken");
+    next.unwrap()?.release().await
 }
 
 #[tokio::test]
@@ -142,7 +164,6 @@ async fn ordinary_buckets_other_values_and_short_leases_are_refused() -> Result<
     let locks = create(&cluster).await?;
     locks.put("k", "data").await?;
     let error = locks.lock("k").await.unwrap_err();
-    assert!(matches!(error, Error::Unreadable { .. }), "{error}");
     assert!(error.to_string().contains("is not a lock"), "{error}");
     let error = locks.lock("k").lease(Duration::ZERO).await.unwrap_err();
     assert!(matches!(error, Error::InvalidRequest { .. }), "{error}");

@@ -1,7 +1,7 @@
 //! Which refusals can mean that a region is down, and which requests they concern.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Change, Lifetime, Quorum, Refusal, Request};
+use quorate_protocol::{Action, Change, Lifetime, LockOperation, Quorum, Refusal, Request};
 
 /// What the nodes of a region lack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,6 +96,7 @@ impl RequestClass {
 fn adds_data(action: &Action) -> bool {
     match action {
         Action::Put(_) => true,
+        Action::Lock(operation) => matches!(operation, LockOperation::Acquire { .. }),
         Action::Change(change) => operations(change).any(|operation| operation.adds()),
         Action::Delete | Action::Expire(_) => false,
     }
@@ -109,7 +110,7 @@ fn stores_time(action: &Action) -> bool {
             change.lifetime.is_some() || operations(change).any(|operation| operation.assigns())
         }
         Action::Expire(_) => true,
-        Action::Delete => false,
+        Action::Delete | Action::Lock(_) => false,
     }
 }
 

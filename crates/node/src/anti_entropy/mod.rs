@@ -434,11 +434,13 @@ impl AntiEntropy {
             return self.take_next_step(cx, exchange);
         }
         self.keep(exchange);
+        let row = cx.replica.acceptor_row(vnode);
+        let known = row.map(|row| row.accepted.version()).unwrap_or_default();
         for node in [cx.config.me, peer] {
             let asked = MaintenanceRequest::Root(RootRequest {
                 vnode,
                 seen: needs_seen && node == peer,
-                acceptor: is_linearizable && node == peer,
+                acceptor: (is_linearizable && node == peer).then_some(known),
             });
             self.ask_in_exchange(cx, vnode, node, asked);
         }

@@ -5,8 +5,10 @@
 //! table itself and its invariants.
 
 use quorate_protocol::{
-    BucketEntry, BucketId, BucketsRequest, Message, RESERVED_PREFIX, Refusal, ReplicaReply,
+    Backoff, BucketEntry, BucketId, BucketsRequest, Message, RESERVED_PREFIX, Refusal,
+    ReplicaReply, RequestId,
 };
+use quorate_ring::NodeId;
 use quorate_storage::{Batch, StorageError};
 
 use crate::api::Event;
@@ -115,6 +117,20 @@ impl NodeContext {
             self.purge_before(id, true);
         }
         Ok(())
+    }
+
+    /// Like [`NodeContext::request_bucket_table`], for callers that repeat. It backs off until a
+    /// table arrives, because the request is small and the table may be large.
+    pub(crate) fn retry_bucket_table(&mut self, node: NodeId) -> Option<RequestId> {
+        const BACKOFF: Backoff = Backoff::from_millis(250, 10_000);
+        if let Some(peer) = self.peers.get_mut(&node) {
+            let (retry_at, retries) = &mut peer.table_retry;
+            if self.now < *retry_at {
+                return None;
+            }
+            *retry_at = self.now.after(BACKOFF.next(retries));
+        }
+        Some(self.request_bucket_table(node))
     }
 
     /// Answers a node that compares bucket tables. The reply contains no table if the digests are

@@ -1,15 +1,18 @@
 //! When this node may vote and propose for a linearizable vnode, and with which quorum. The rules
 //! are in `docs/design/linearizable.md`.
 
+use std::time::Duration;
+
 use quorate_protocol::{
-    AcceptorRow, Backoff, ConsensusRequest, Get, LogEntry, Merge, Options, Phase, Proposal, Quorum,
-    Refusal, ReplicaReply, Route, VnodeId, Vote,
+    AcceptorRow, Backoff, BucketId, ConsensusRequest, Get, LogEntry, Merge, Options, Phase,
+    Proposal, Quorum, Refusal, ReplicaReply, Route, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::clocks::ClockState;
 use crate::cluster::quorum::{QuorumSpec, QuorumState, ReplicaNode};
+use crate::context::parked::Work;
 use crate::context::{NodeContext, Waiter};
 use crate::permissions::Permission;
 use crate::time::Time;
@@ -114,6 +117,12 @@ impl NodeContext {
         self.replica
             .standing()
             .check_for(Permission::VoteInVnode, state)?;
+        let stale = |id: &BucketId| self.buckets.reject_stale(*id, asked.vnode.set);
+        if let Phase::Accept { buckets, .. } = &asked.phase
+            && let Some(refusal) = buckets.iter().find_map(stale)
+        {
+            return Err(refusal);
+        }
         if let Phase::Accept {
             proposal,
             uses_reserve,
@@ -138,6 +147,26 @@ impl NodeContext {
         if let Some((waiter, reply)) = self.replica.reply_when_vote_synced(vnode, vote, waiter) {
             self.reply(waiter, reply);
         }
+    }
+
+    /// Prefetches the records that an adopted log changes. Returns whether the owner must wait.
+    pub(crate) fn prefetch_log(
+        &mut self,
+        vnode: VnodeId,
+        adopted: &Proposal,
+        timeout: Duration,
+    ) -> bool {
+        let keys = adopted
+            .changes()
+            .map(|change| (change.bucket, &change.key[..]));
+        let rows = || self.replica.rows_of(vnode, keys);
+        if !adopted.log.is_empty()
+            && let Some(wait) = self.wait_for_rows(adopted.changes().count(), || None, rows)
+        {
+            self.park(Work::AdoptedLog(vnode), wait, 0, self.now.after(timeout));
+            return true;
+        }
+        false
     }
 
     /// Merges chosen entries into this node's records. It skips the changes of dropped buckets.

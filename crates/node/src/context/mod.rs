@@ -150,6 +150,8 @@ pub(crate) struct Peer {
     pub(crate) is_known: bool,
     /// Until when it counts as stopping. No requests are forwarded to it before.
     pub(crate) stopping_until: Time,
+    /// When it may be asked for its bucket table again, and how many requests it has not answered.
+    pub(crate) table_retry: (Time, u32),
     pub(crate) health: PeerHealth,
     /// How quickly it has been answering.
     pub(crate) stats: PeerStats,

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::{Header, Refusal, ReplicaRequest, RequestId};
+use quorate_protocol::{Header, Refusal, ReplicaRequest, RequestId, VnodeId};
 use quorate_storage::{Priority, Row, Shortcut, Ticket, Wanted};
 
 use crate::context::{NodeContext, Waiter};
@@ -31,6 +31,8 @@ pub(crate) enum Work {
     Write(RequestId),
     /// A request to this node's replica.
     Replica(Waiter, Box<(Header, ReplicaRequest)>),
+    /// The log that a new owner has adopted, and is about to merge.
+    AdoptedLog(VnodeId),
 }
 
 /// What a request has to wait for.
@@ -104,7 +106,7 @@ impl Parked {
         let entries = self.entries.iter();
         let writes = entries.filter_map(|(number, entry)| match entry.work {
             Work::Write(id) => Some((*number, id)),
-            Work::Replica(..) => None,
+            Work::Replica(..) | Work::AdoptedLog(_) => None,
         });
         let (numbers, writes): (Vec<u64>, Vec<RequestId>) = writes.unzip();
         for number in numbers {

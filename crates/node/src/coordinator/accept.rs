@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, List,
-    META_PAIRS_MAX, PUT_VALUES_MAX, RESERVED_PREFIX, Refusal, Request, RequestId, Superseded,
-    Value, WRITE_KEYS_MAX, Write,
+    META_PAIRS_MAX, Options, PUT_VALUES_MAX, RESERVED_PREFIX, Refusal, Request, RequestId,
+    Superseded, Value, WRITE_KEYS_MAX, Write,
 };
 
 use crate::config::Limits;
@@ -63,7 +63,10 @@ impl Coordinator {
         }
         let limits = &cx.config.limits;
         match request {
-            Request::Write(write) => self::write(write, limits)?,
+            Request::Write(write) => {
+                self::write(write, limits)?;
+                lock_is_alone(header, write)?;
+            }
             Request::Get(get) => {
                 names(&get.bucket, &get.key)?;
                 size(request.bytes(), limits)?;
@@ -222,6 +225,23 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Refusal> {
     }
 }
 
+/// Rejects a lock operation that is combined with anything else.
+fn lock_is_alone(header: &Header, write: &Write) -> Result<(), Refusal> {
+    let Some(lock) = write
+        .keys
+        .iter()
+        .find(|key| matches!(key.action, Action::Lock(_)))
+    else {
+        return Ok(());
+    };
+    let is_plain = lock.context.is_none() && lock.condition.is_none() && header.session.is_none();
+    if is_plain && write.keys.len() == 1 && write.options == Options::default() {
+        return Ok(());
+    }
+    let why = "a lock operation takes no other keys, options, context, condition or session";
+    Err(Refusal::Malformed(why.to_owned()))
+}
+
 fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
     match action {
         Action::Put(values) => {
@@ -255,6 +275,7 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
             })
         }
         Action::Delete | Action::Expire(_) => Ok(()),
+        Action::Lock(operation) => operation.validate().map_err(Refusal::Malformed),
     }
 }
 

@@ -112,6 +112,9 @@ impl Coordinator {
         write: &WriteState,
         shows_values: bool,
     ) -> Answer {
+        if let Some(outcome) = &write.lock_outcome {
+            return Answer::Lock((**outcome).clone());
+        }
         // The record of this node may have values that the session has seen removed.
         let is_ambiguous = |session: &Session| {
             let mut records = write

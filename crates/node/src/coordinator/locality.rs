@@ -103,7 +103,7 @@ fn reads_first(key: &KeyWrite, operations: &[Operation]) -> bool {
             Action::Put(_) => false,
             Action::Delete => !has_context,
             Action::Change(_) => operations.iter().any(|one| one.needs_read(has_context)),
-            Action::Expire(_) => true,
+            Action::Expire(_) | Action::Lock(_) => true,
         }
 }
 

@@ -235,8 +235,8 @@ impl Membership {
             .collect();
         for node in missing {
             if self.fenced.contains(&node) {
-                let id = cx.request_bucket_table(node);
-                self.table_requests.insert(id, node);
+                let id = cx.retry_bucket_table(node);
+                self.table_requests.extend(id.map(|id| (id, node)));
             } else {
                 cx.tell_layouts(node);
             }

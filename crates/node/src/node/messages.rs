@@ -91,7 +91,7 @@ impl Node {
         // ask this node for what it stored.
         if !owns_request_target {
             // The sender may know a bucket that this node does not know yet.
-            self.cx.request_bucket_table(from);
+            self.cx.retry_bucket_table(from);
             // The sender may not know yet that an earlier layout has retired. In that
             // layout, this node may have been a replica.
             if self.cx.layouts.current().version() > 1 {
@@ -328,6 +328,9 @@ impl Node {
     /// Handles the reply of a replica, which may be this node itself.
     pub(crate) fn on_reply(&mut self, from: NodeId, id: RequestId, mut reply: ReplicaReply) {
         if let ReplicaReply::Buckets(entries) = reply {
+            if let Some(peer) = self.cx.peers.get_mut(&from) {
+                peer.table_retry = Default::default();
+            }
             self.cx.on_table(entries.unwrap_or_default());
             self.membership.on_table_compared(from, id);
             return self.handle_parked();

@@ -187,6 +187,7 @@ impl Node {
                     self.coordinator.note_disk_wait(&self.cx, id, waited);
                     self.coordinator.resume(&mut self.cx, id);
                 }
+                (Work::AdoptedLog(vnode), _) => self.coordinator.proposers.on_log_prefetched(vnode),
                 // The coordinator's timer answers it.
                 (Work::Write(_), None) => self.cx.emit(Event::ParkedRefused),
                 (Work::Replica(waiter, asked), None) => self.refuse_parked(waiter, &asked.1),

@@ -69,10 +69,19 @@ impl<W> Replica<W> {
             return Ok(Vote::Rejected(acceptor.row.promised));
         }
         Ok(match phase {
-            Phase::Prepare(ballot) => {
-                let accepted = Box::new(acceptor.row.accepted.clone());
+            Phase::Prepare {
+                ballot,
+                known,
+                bytes_max,
+            } => {
+                let accepted = acceptor.row.accepted.unless_known(*known);
+                let bytes = accepted.bytes() as u32;
                 self.raise_row(vnode, *ballot, &Proposal::default());
-                Vote::Promised(accepted)
+                if bytes > *bytes_max {
+                    Vote::LogTooLarge(bytes)
+                } else {
+                    Vote::Promised(Box::new(accepted))
+                }
             }
             Phase::Accept { proposal, .. } => {
                 self.raise_row(vnode, proposal.ballot, proposal);

@@ -104,7 +104,7 @@ fn an_expired_job_is_refused() {
     let asked = MaintenanceRequest::Root(RootRequest {
         vnode: c.vnode("key"),
         seen: false,
-        acceptor: false,
+        acceptor: None,
     });
     c.inject(1, 0, c.maintenance(7, asked));
     c.pass(6 * SECOND);

@@ -169,7 +169,7 @@ fn a_vnode_does_not_send_its_clock_during_its_stream() {
     let asked = RootRequest {
         vnode: c.vnode("key"),
         seen: true,
-        acceptor: false,
+        acceptor: None,
     };
     ask(c, 2, MaintenanceRequest::Root(asked));
     let is_refusal =

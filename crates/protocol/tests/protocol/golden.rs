@@ -191,10 +191,10 @@ macro_rules! variants {
 variants! {
     Message: Request Answer Replica Reply Abandon;
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify;
-    Action: Put Delete Change Expire;
+    Action: Put Delete Change Expire Lock;
     BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
     Answer: Keys Described QuorumTimeout Refused Listed Bucket Buckets Status Explained Repaired
-        Applied Layouts Throttle InSession Notifications Appended FencedKeys;
+        Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock;
     KeyAnswer: Written Found Absent Replies;
     Refusal: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
@@ -203,7 +203,7 @@ variants! {
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping
         Consensus;
     Phase: Prepare Accept;
-    Vote: Promised Accepted Rejected;
+    Vote: Promised Accepted Rejected LogTooLarge;
     LayoutRequest: Tell Prepare Accept Name;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
         PurgeTombstones Repair Roots Stream Handshake;

@@ -70,7 +70,7 @@ fn can_answer(
         (_, KeyAnswer::Replies(_)) => false,
         (Action::Put(_), KeyAnswer::Written { context }) => !context.is_empty(),
         (_, KeyAnswer::Written { context }) => context.is_empty(),
-        (Action::Delete, _) => false,
+        (Action::Delete | Action::Lock(_), _) => false,
         (Action::Expire(_), KeyAnswer::Absent) => true,
         (Action::Change(change), KeyAnswer::Absent) => {
             return_body && (may_have_expired || !leaves_a_value(change))
@@ -103,6 +103,7 @@ fn is_possible(request: &Request, may_have_expired: bool, answer: &Answer) -> bo
             };
             write.keys.len() == keys.len() && write.keys.iter().zip(keys).all(is_possible)
         }
+        (Request::Write(write), Answer::Lock(_)) => matches!(write.keys[0].action, Action::Lock(_)),
         (Request::Describe, Answer::Described(_))
         | (Request::List(_), Answer::Listed(_))
         | (Request::Bucket(_), Answer::Bucket(_))

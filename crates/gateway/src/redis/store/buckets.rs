@@ -170,8 +170,14 @@ impl Store {
                 }
                 // The bucket is created with the first write.
                 Answer::Refused(Refusal::NotFound(_)) => continue,
-                Answer::Refused(Refusal::Unavailable { .. }) => {
-                    Error::NoReplicas("all regions must be in reach to empty a database".into())
+                Answer::Refused(Refusal::Unavailable {
+                    needed, answered, ..
+                }) => {
+                    let why = format!(
+                        "cannot flush the database: {needed} nodes required, {answered} reachable; \
+                         check `quorate status`"
+                    );
+                    Error::NoReplicas(why.into())
                 }
                 answer => error_of(answer, true),
             };

@@ -16,8 +16,8 @@ use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
     Action, Answer, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition,
     Consistency, Description, Explained, ExplainedReplica, Explanation, FoundValue, Header,
-    KeyAnswer, KeyContent, KeyWrite, Listing, Options, Quorum, QuorumTimeout, Refusal, Repair,
-    Repaired, Request, TypedValue, Value,
+    KeyAnswer, KeyContent, KeyWrite, Listing, LockOutcome, Options, Quorum, QuorumTimeout, Refusal,
+    Repair, Repaired, Request, TypedValue, Value,
 };
 use serde_json::Value as Json;
 use tower::ServiceExt as _;
@@ -263,7 +263,7 @@ impl State {
                 values.retain(|(dot, _)| write.context.is_some() && !seen.contains(dot));
             }
             Action::Expire(_) if values.is_empty() => return Ok(KeyAnswer::Absent),
-            Action::Expire(_) | Action::Change(_) => {}
+            Action::Expire(_) | Action::Change(_) | Action::Lock(_) => {}
         }
         if options.return_body {
             Ok(show(&bucket, &key, values))
@@ -274,6 +274,14 @@ impl State {
 
     fn answer(&mut self, request: Request) -> Result<Answer, Refusal> {
         match request {
+            Request::Write(write)
+                if write
+                    .keys
+                    .iter()
+                    .any(|key| matches!(key.action, Action::Lock(_))) =>
+            {
+                Ok(Answer::Lock(LockOutcome::Done))
+            }
             Request::Write(write) => {
                 let before = self.keys.clone();
                 let options = write.options;

@@ -313,10 +313,12 @@ impl Buckets {
     ///
     /// If the set of a bucket names its regions, every node must know the bucket. Otherwise a node
     /// would store its data in the set `default`, possibly in another region. This applies to each
-    /// change of such a bucket, because it may repeat a change that failed halfway.
+    /// change of such a bucket, because it may repeat a change that failed halfway. A flush is
+    /// exempt: it keeps the properties, so a node that misses it uses the right set (rule L1).
     pub(crate) fn quorums_to_inform(
         &self,
         name: &str,
+        action: &BucketAction,
         after: &BucketEntry,
         layouts: &Layouts,
         up: &BTreeSet<NodeId>,
@@ -359,7 +361,7 @@ impl Buckets {
             }
         });
         let mut all: Vec<QuorumSpec> = majorities.collect();
-        if is_restricted {
+        if is_restricted && *action != BucketAction::Clear {
             let nodes = layouts.nodes().into_iter();
             let replicas = nodes.map(|node| ReplicaNode {
                 node,

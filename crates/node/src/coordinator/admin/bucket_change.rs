@@ -90,9 +90,13 @@ impl Coordinator {
         proposed: BucketEntry,
     ) -> Result<(), Refusal> {
         let up = cx.nodes_up();
-        let needed = cx
-            .buckets
-            .quorums_to_inform(&request.bucket, &proposed, &cx.layouts, &up);
+        let needed = cx.buckets.quorums_to_inform(
+            &request.bucket,
+            &request.action,
+            &proposed,
+            &cx.layouts,
+            &up,
+        );
         for spec in &needed {
             cx.check_reachable(spec)?;
         }
@@ -236,9 +240,13 @@ impl Coordinator {
             return self.finish(cx, id, answer);
         }
         let up = cx.nodes_up();
-        let needed =
-            cx.buckets
-                .quorums_to_inform(&change.bucket, &change.proposed, &cx.layouts, &up);
+        let needed = cx.buckets.quorums_to_inform(
+            &change.bucket,
+            &change.action,
+            &change.proposed,
+            &cx.layouts,
+            &up,
+        );
         change.needs(needed);
         self.send_change(cx, id);
         self.advance_change(cx, id);
@@ -322,9 +330,13 @@ impl Coordinator {
             Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
         };
         let up = cx.nodes_up();
-        let needed = cx
-            .buckets
-            .quorums_to_inform(&request.bucket, &proposed, &cx.layouts, &up);
+        let needed = cx.buckets.quorums_to_inform(
+            &request.bucket,
+            &request.action,
+            &proposed,
+            &cx.layouts,
+            &up,
+        );
         // Use a new request id, so that a late confirmation of the last proposal does not count for
         // this one.
         let Some(state) = self.remove_request(cx, id) else {

@@ -7,19 +7,21 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{
-    Answer, BucketId, Get, KeyChange, LogEntry, Refusal, Request, RequestId, TTL_SKEW_MAX, Write,
+    Action, Answer, BucketId, Get, KeyChange, LockOperation, Refusal, Request, RequestId, Write,
 };
 
-use crate::cluster::clocks::WallClock;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
+use crate::coordinator::consensus::leases::{LeaseId, Leases};
+use crate::coordinator::consensus::lock::{Lock, decode_lock};
 use crate::coordinator::consensus::request::{ConsensusState, Outcome};
 use crate::coordinator::consensus::term::Term;
 use crate::coordinator::write::begin::{check_room_and_clock, vnode_write};
 use crate::coordinator::write::plan::{Writing, decode_operations, purpose_of};
 use crate::coordinator::write::state::WriteState;
 use crate::permissions::Permission;
+use crate::replica::rows::corrupt;
 use crate::replica::session::Session;
 use crate::replica::units::{BatchSize, value_bytes};
 
@@ -33,6 +35,7 @@ const READ_BYTES_MAX: usize = 4 << 20;
 /// The requests of one round.
 pub(super) struct Batch<'a> {
     term: &'a mut Term,
+    leases: Leases,
     /// The views of the keys that the round changes.
     changed: BTreeMap<(BucketId, Bytes), Record>,
     read_bytes: usize,
@@ -49,14 +52,9 @@ impl Batch<'_> {
         term: &mut Term,
         ready: &mut VecDeque<RequestId>,
     ) {
-        // The time of a vnode never goes back (rule L13), unless all clocks were far ahead once.
-        // Otherwise no value would expire until they reach that time again.
-        let clock = cx.replica.wall_clock();
-        let latest_ms = clock.now_ms + TTL_SKEW_MAX.as_millis() as u64;
-        let now_ms = term.time_ms().clamp(clock.now_ms, latest_ms);
-        cx.replica.set_wall_clock(WallClock { now_ms, ..clock });
         let mut batch = Batch {
             term,
+            leases: std::mem::take(&mut requests.proposers.leases),
             changed: BTreeMap::new(),
             read_bytes: 0,
             has_changed_key: false,
@@ -69,7 +67,7 @@ impl Batch<'_> {
         {
             count += usize::from(batch.execute_one(cx, requests, id));
         }
-        cx.replica.set_wall_clock(clock);
+        requests.proposers.leases = batch.leases;
     }
 
     /// Executes a request. Returns whether its answer waits for the round.
@@ -108,7 +106,7 @@ impl Batch<'_> {
         let mut size = BatchSize::default();
         let mut views = Vec::with_capacity(state.targets.len());
         for target in &state.targets {
-            let view = self.view_of(cx, target)?;
+            let view = self.prepare_view(cx, target)?;
             size.add(&view, cx.config.limits.siblings_bytes_max)?;
             views.push(view);
         }
@@ -119,17 +117,22 @@ impl Batch<'_> {
             Request::Get(get) => {
                 answer_get(cx, requests, &target, session, get, &views[0]).map(Outcome::Answer)
             }
-            Request::Write(write) => self.write(cx, requests, target, session, write, views),
+            Request::Write(write) => match &write.keys[0].action {
+                Action::Lock(operation) => self.lock(cx, requests, target, operation, write, views),
+                _ => self.write(cx, requests, target, session, write, views),
+            },
             other => unreachable!("{} is not about a key", other.name()),
         }
     }
 
-    fn view_of(&mut self, cx: &mut NodeContext, target: &Target) -> Result<Record, Refusal> {
+    /// Loads the view of a key, and logs the removal of its expired values.
+    fn prepare_view(&mut self, cx: &mut NodeContext, target: &Target) -> Result<Record, Refusal> {
         let (vnode, bucket, key) = (target.vnode, target.id, target.key_bytes());
         if let Some(refusal) = cx.buckets.reject_stale(bucket, vnode.set) {
             return Err(refusal);
         }
-        let view = if let Some(changed) = self.changed.get(&(bucket, key.clone())) {
+        self.term.use_bucket(bucket);
+        let mut view = if let Some(changed) = self.changed.get(&(bucket, key.clone())) {
             self.has_changed_key = true;
             changed.clone()
         } else {
@@ -138,12 +141,59 @@ impl Batch<'_> {
             cx.replica.load_record(vnode, bucket, &key)?
         };
         self.read_bytes += value_bytes(&view);
-        // No later owner may show a value that this request sees as expired (rule L13).
+        // The removal of an expired value is logged, so that no later owner shows the value again,
+        // whatever its clock says (rule L13).
         let now_ms = cx.replica.wall_clock().now_ms;
-        if view.expired(now_ms).count() > view.expired(self.term.time_ms()).count() {
-            self.term.advance_time(now_ms);
+        if let Some(removal) = removal_of_expired(target, &view, now_ms)? {
+            view.merge(&removal);
+            self.changed.insert((bucket, key.clone()), view.clone());
+            self.has_changed_key = true;
+            let record = removal.encode();
+            self.term.append(
+                vec![KeyChange {
+                    bucket,
+                    key,
+                    record,
+                }],
+                now_ms,
+            );
         }
         Ok(view)
+    }
+
+    /// Executes the lock operation in `write`, and stores the lock if it has changed.
+    fn lock(
+        &mut self,
+        cx: &mut NodeContext,
+        requests: &Coordinator,
+        target: Target,
+        operation: &LockOperation,
+        write: &Write,
+        views: Vec<Record>,
+    ) -> Result<Outcome, Refusal> {
+        let lock = Lock {
+            target: &target,
+            record: decode_lock(&target, &views[0])?,
+            leases: &mut self.leases,
+            term_began: self.term.began(),
+            now: cx.now,
+        };
+        let token = self.term.next_sequence(cx.replica.wall_clock().now_ms);
+        let (result, action) = lock.execute(operation, token)?;
+        let Some(action) = action else {
+            return Ok(Outcome::Answer(Answer::Lock(result)));
+        };
+        let mut write = write.clone();
+        write.keys[0].action = action;
+        let mut outcome = self.write(cx, requests, target.clone(), None, &write, views)?;
+        // Only now, because a holder may rely on its lease after a rejected release.
+        if let LockOperation::Release(id) = operation {
+            self.leases.remove(LeaseId::new(&target, id));
+        }
+        if let Outcome::Write { state, .. } = &mut outcome {
+            state.lock_outcome = Some(Box::new(result));
+        }
+        Ok(outcome)
     }
 
     /// Computes a write, and appends its deltas to the log. Nothing fails after that (rule L10).
@@ -186,14 +236,38 @@ impl Batch<'_> {
             let answer = requests.answer_to_write(cx, &state, state.terms.return_body);
             return Ok(Outcome::Answer(answer));
         }
-        state.fencing_token = Some(self.term.advance_time(now_ms));
-        if is_logged {
-            self.has_changed_key = true;
-            self.term.append(LogEntry { changes });
-        }
+        state.fencing_token = Some(self.term.append(changes, now_ms));
+        self.has_changed_key |= is_logged;
         let state = Box::new(state);
         Ok(Outcome::Write { state, is_logged })
     }
+}
+
+/// The delta that removes the expired values of a view. `None` if it has none.
+fn removal_of_expired(
+    target: &Target,
+    view: &Record,
+    now_ms: u64,
+) -> Result<Option<Record>, Refusal> {
+    let mut ranges = Vec::from_iter(view.expired(now_ms));
+    if ranges.is_empty() {
+        return Ok(None);
+    }
+    // An expired value may hide older ones, which must not reappear.
+    if !target
+        .policy
+        .rules()
+        .has_value(view, now_ms)
+        .map_err(corrupt)?
+    {
+        ranges = view.live().iter().map(|value| value.range).collect();
+    }
+    // Like a delete, it repeats the tombstones, for replicas that have missed earlier writes.
+    let mut removed = view.tombstones().clone();
+    for range in ranges {
+        removed.insert_range(range);
+    }
+    Ok(Some(Record::from_parts(Vec::new(), removed)))
 }
 
 fn answer_get(

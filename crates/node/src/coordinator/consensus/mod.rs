@@ -5,10 +5,13 @@
 //! - `proposer` decides when a vnode runs which round, and what a failure does to its requests.
 //! - `term` has the log, and `round` counts the votes of one round.
 //! - `execute` computes the answers and deltas of requests.
+//! - `lock` executes operations on locks, and `leases` has the ages of their leases.
 //!
 //! This file passes events to the proposers of all vnodes, and has their timers.
 
 mod execute;
+mod leases;
+mod lock;
 mod proposer;
 pub(crate) mod request;
 mod round;
@@ -21,6 +24,7 @@ use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
+use crate::coordinator::consensus::leases::Leases;
 use crate::coordinator::consensus::proposer::Proposer;
 use crate::coordinator::consensus::request::ConsensusState;
 use crate::time::Time;
@@ -34,6 +38,7 @@ pub(crate) struct Proposers {
     /// The vnode of each round in flight.
     rounds: BTreeMap<RequestId, VnodeId>,
     timers: BTreeSet<(Time, VnodeId)>,
+    leases: Leases,
 }
 
 impl Proposers {
@@ -67,6 +72,14 @@ impl Proposers {
     pub(crate) fn on_ownership_acquired(&mut self, vnode: VnodeId) {
         if let Some(proposer) = self.all.get_mut(&vnode) {
             proposer.drop_ballot();
+        }
+    }
+
+    /// The records of a vnode's adopted log are in memory, or their prefetch has timed out.
+    pub(crate) fn on_log_prefetched(&mut self, vnode: VnodeId) {
+        if let Some(proposer) = self.all.get_mut(&vnode) {
+            proposer.on_log_prefetched();
+            self.due.insert(vnode);
         }
     }
 

@@ -39,6 +39,8 @@ pub(super) struct Proposer {
     has_ballot: bool,
     /// Whether the replica has all entries that left the log before the term (rule L5).
     is_caught_up: bool,
+    /// Whether the term waits until the records of its adopted log are in memory.
+    awaits_prefetch: bool,
     round: Option<Round>,
     /// The highest ballot that an acceptor has reported.
     highest: Ballot,
@@ -59,6 +61,7 @@ impl Proposer {
             term: None,
             has_ballot: false,
             is_caught_up: false,
+            awaits_prefetch: false,
             round: None,
             highest: Ballot::default(),
             was_rejected: false,
@@ -106,6 +109,10 @@ impl Proposer {
         }
     }
 
+    pub(super) fn on_log_prefetched(&mut self) {
+        self.awaits_prefetch = false;
+    }
+
     /// Makes a `Prepare` the next round. The round in flight goes on.
     pub(super) fn drop_ballot(&mut self) {
         self.has_ballot = false;
@@ -128,6 +135,10 @@ impl Proposer {
             Ok(()) => {}
             Err(Failure::Rejected(promised)) => self.on_rejected(cx, requests, promised),
             Err(Failure::Refused(refusal)) => self.resign(cx, requests, &refusal),
+            Err(Failure::LargeLogRefused) => {
+                self.discard_round();
+                self.prepare_at = cx.now.after(PAUSE_MAX);
+            }
         }
     }
 
@@ -159,6 +170,11 @@ impl Proposer {
         let Some(round) = &mut self.round else {
             return Ok(());
         };
+        if round.remove_stale_buckets(cx) {
+            for id in self.term.iter().flat_map(Term::waiting) {
+                requests.end_if_stale(cx, id);
+            }
+        }
         let is_overdue = round.wake_at() <= cx.now;
         if !round.advance(cx)? {
             if is_overdue {
@@ -168,7 +184,7 @@ impl Proposer {
         }
         let round = self.round.take().expect("the round was just advanced");
         match (round.phase(), &mut self.term) {
-            (Phase::Prepare(_), _) => self.on_promised(cx, requests, round),
+            (Phase::Prepare { .. }, _) => self.on_promised(cx, requests, round),
             (Phase::Accept { .. }, Some(term)) => {
                 for id in term.waiting() {
                     requests.explain_round(id, &round);
@@ -191,7 +207,9 @@ impl Proposer {
                 state.refused_for = round.refused_for();
             }
         }
-        if cx.now.since(round.began()) >= ROUND_TIME_MAX && self.requests().next().is_none() {
+        // The next term would transfer a large log again, and so might never finish it.
+        let is_expired = cx.now.since(round.began()) >= ROUND_TIME_MAX && !round.has_large_log();
+        if is_expired && self.requests().next().is_none() {
             self.discard_round();
             self.end_term(cx, requests);
         }
@@ -216,12 +234,12 @@ impl Proposer {
         cx.check_may_propose(vnode)?;
         let quorum = cx.consensus_quorum(vnode)?;
         // The random part keeps the ballot unique, even if this node has lost its last promise.
-        let phase = Phase::Prepare(Ballot {
+        let ballot = Ballot {
             round: self.highest.max(cx.replica.promised(vnode)).round + 1,
             attempt: cx.rng.random(),
-        });
+        };
         cx.emit(Event::BallotPrepared);
-        self.round = Some(Round::begin(cx, ConsensusRequest { vnode, phase }, quorum)?);
+        self.round = Some(Round::prepare(cx, vnode, ballot, quorum)?);
         Ok(())
     }
 
@@ -234,6 +252,7 @@ impl Proposer {
         let term = self.term.as_mut();
         if !term.is_some_and(|term| term.continue_with(ballot, &greatest)) {
             self.end_term(cx, requests);
+            self.awaits_prefetch = cx.prefetch_log(self.vnode, &greatest, ROUND_TIME_MAX);
             self.term = Some(Term::new(cx.now, ballot, greatest));
         }
         (self.has_ballot, self.was_rejected) = (true, false);
@@ -260,7 +279,7 @@ impl Proposer {
     ) -> Result<(), Failure> {
         let (vnode, term) = (self.vnode, self.term.as_mut());
         let term = term.expect("a ballot belongs to a term");
-        if self.ready.is_empty() && !term.needs_round(cx.now) {
+        if self.awaits_prefetch || (self.ready.is_empty() && !term.needs_round(cx.now)) {
             return Ok(());
         }
         // All checks come first, because a write in the log cannot be refused (rule L10).
@@ -286,7 +305,8 @@ impl Proposer {
         cx.emit(Event::BallotRejected);
         self.highest = self.highest.max(promised);
         let round = self.round.as_ref();
-        let was_preparing = round.is_some_and(|round| matches!(round.phase(), Phase::Prepare(_)));
+        let was_preparing =
+            round.is_some_and(|round| matches!(round.phase(), Phase::Prepare { .. }));
         let took = round.map_or(Duration::ZERO, |round| cx.now.since(round.began()));
         let pause_max = (took * PAUSE_ROUNDS_MAX).clamp(PAUSE_MIN, PAUSE_MAX);
         // A first `Prepare` is usually too low only because this node has missed the last ballot.

@@ -200,6 +200,19 @@ impl Coordinator {
         true
     }
 
+    /// Ends a request that was executed on a bucket generation that is over.
+    pub(super) fn end_if_stale(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let stale = |target: &Target| cx.buckets.reject_stale(target.id, target.vnode.set);
+        if let Some(state) = self.consensus_state_mut(id)
+            && let Some(refusal) = state.targets.iter().find_map(stale)
+        {
+            state.refused_for = Some(QuorumCause::BucketDropped);
+            if self.restart(cx, id) {
+                self.finish(cx, id, Answer::Refused(refusal));
+            }
+        }
+    }
+
     /// Adds the votes of a round to the explanation of a request, if it has one.
     pub(super) fn explain_round(&mut self, id: RequestId, round: &Round) {
         let state = self.requests.get_mut(&id);
@@ -207,7 +220,7 @@ impl Coordinator {
             return;
         };
         let what = match round.phase() {
-            Phase::Prepare(ballot) => format!("promised ballot {}", ballot.round),
+            Phase::Prepare { ballot, .. } => format!("promised ballot {}", ballot.round),
             Phase::Accept { proposal, .. } if proposal.log.is_empty() => {
                 format!("confirmed the owner's ballot {}", proposal.ballot.round)
             }

@@ -1,11 +1,10 @@
 //! One round of Paxos: sends a `Prepare` or an `Accept`, repeats it, and counts the votes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
     Backoff, Ballot, ConsensusRequest, Header, Message, Phase, Proposal, QuorumCause, Refusal,
-    ReplicaReply, ReplicaRequest, RequestId, Vote,
+    ReplicaReply, ReplicaRequest, RequestId, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
 
@@ -17,9 +16,15 @@ use crate::time::Time;
 /// When a round is sent again to acceptors that have not voted. A message may have been lost.
 const AFTER_SILENCE: Backoff = Backoff::from_millis(400, 1_000);
 
-/// The further wait for each byte of the log. So the copies of a large log do not congest a link
-/// that carries at least 100 KB/s.
+/// The further wait for each byte of the log, which suits a link of 100 KB/s. For a large log, it
+/// doubles with each retransmission, so that the copies do not congest a slower link either.
 const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
+
+/// A larger log is *large*. An acceptor reports its size before it sends it in a promise.
+const SMALL_LOG_BYTES_MAX: u32 = 16 << 10;
+
+/// How often the wait for a large log doubles.
+const DOUBLINGS_MAX: u32 = 7;
 
 /// When a round is sent again to acceptors that have refused, if no majority is left without them.
 const AFTER_REFUSAL: Backoff = Backoff::from_millis(10, 400);
@@ -31,6 +36,8 @@ pub(super) enum Failure {
     Rejected(Ballot),
     /// This node cannot be the proposer.
     Refused(Refusal),
+    /// Acceptors have refused a large log twice. A `Prepare` finds out cheaply when they can vote.
+    LargeLogRefused,
 }
 
 impl From<Refusal> for Failure {
@@ -48,11 +55,17 @@ pub(super) struct Round {
     began: Time,
     /// The acceptors that have voted for the round, and when.
     votes: SmallMap<NodeId, Time>,
-    /// The acceptors whose replies are outstanding, and since when they count as lost.
-    asked: BTreeSet<NodeId>,
+    /// The size of the log in the `Accept`, or of the largest one that an acceptor has reported.
+    log_bytes: u32,
+    /// The acceptors whose replies are outstanding, each with `log_bytes` as of its request.
+    asked: SmallMap<NodeId, u32>,
+    /// When these replies count as lost, and how often that has happened to a large log.
     silent_at: Time,
+    silences: u32,
     /// Why acceptors have refused, if any has.
     refused_for: Option<QuorumCause>,
+    /// Whether an acceptor has reported that a bucket of the round was dropped or flushed.
+    has_stale_bucket: bool,
     /// The greatest proposal in the promises.
     greatest: Proposal,
     failure: Option<Failure>,
@@ -61,6 +74,24 @@ pub(super) struct Round {
 }
 
 impl Round {
+    /// Begins a `Prepare` round. Acceptors send their logs only if this node lacks them.
+    pub(super) fn prepare(
+        cx: &mut NodeContext,
+        vnode: VnodeId,
+        ballot: Ballot,
+        quorum: QuorumSpec,
+    ) -> Result<Round, Failure> {
+        let own = cx.replica.acceptor_row(vnode);
+        let greatest = own.map(|row| row.accepted.clone()).unwrap_or_default();
+        let phase = Phase::Prepare {
+            ballot,
+            known: greatest.version(),
+            bytes_max: SMALL_LOG_BYTES_MAX,
+        };
+        let round = Round::begin(cx, ConsensusRequest { vnode, phase }, quorum)?;
+        Ok(Round { greatest, ..round })
+    }
+
     /// Begins a round. This node votes before it sends anything (rule L4). It has merged the chosen
     /// entries already.
     pub(super) fn begin(
@@ -76,13 +107,16 @@ impl Round {
         cx.send_vote(request.vnode, vote, Waiter::Own(id));
         let mut round = Round {
             id,
+            log_bytes: request.bytes() as u32,
             request,
             quorum,
             began: cx.now,
             votes: SmallMap::new(),
-            asked: BTreeSet::new(),
+            asked: SmallMap::new(),
+            silences: 0,
             silent_at: cx.now,
             refused_for: None,
+            has_stale_bucket: false,
             greatest: Proposal::default(),
             failure: None,
             resend_at: cx.now,
@@ -95,13 +129,14 @@ impl Round {
     /// Sends the request to the reachable acceptors that have not voted, and owe no reply.
     fn send(&mut self, cx: &mut NodeContext) {
         if self.silent_at <= cx.now {
+            self.silences += u32::from(self.has_large_log() && !self.asked.is_empty());
             self.asked.clear();
-            let for_size = SILENCE_PER_BYTE * self.request.bytes() as u32;
-            self.silent_at = cx.now.after(AFTER_SILENCE.delay(self.resends) + for_size);
+            self.restart_silence_timer(cx.now);
         }
         for node in cx.primaries(self.request.vnode) {
             let is_needed = node != cx.config.me && !self.votes.contains_key(&node);
-            if is_needed && cx.is_up(node) && self.asked.insert(node) {
+            if is_needed && cx.is_up(node) && !self.asked.contains_key(&node) {
+                self.asked.insert(node, self.log_bytes);
                 let header = Header {
                     layout_version: cx.layouts.version(),
                     ..Header::default()
@@ -111,6 +146,32 @@ impl Round {
             }
         }
         self.resend_at = self.silent_at;
+    }
+
+    fn restart_silence_timer(&mut self, now: Time) {
+        let for_size = SILENCE_PER_BYTE * self.log_bytes * (1 << self.silences.min(DOUBLINGS_MAX));
+        self.silent_at = now.after(AFTER_SILENCE.delay(self.resends) + for_size);
+    }
+
+    /// Asks an acceptor for its large log, with a timer that allows for the transfer.
+    fn request_large_log(&mut self, cx: &mut NodeContext, from: NodeId, bytes: u32) {
+        // A report about an earlier copy of the request must not cause a second transfer.
+        if self
+            .asked
+            .get(&from)
+            .is_some_and(|allowed| *allowed < bytes)
+            && let Phase::Prepare { bytes_max, .. } = &mut self.request.phase
+        {
+            self.log_bytes = self.log_bytes.max(bytes);
+            *bytes_max = self.log_bytes;
+            self.asked.remove(&from);
+            self.restart_silence_timer(cx.now);
+            self.send(cx);
+        }
+    }
+
+    pub(super) fn has_large_log(&self) -> bool {
+        self.log_bytes > SMALL_LOG_BYTES_MAX
     }
 
     pub(super) fn id(&self) -> RequestId {
@@ -146,6 +207,7 @@ impl Round {
             ReplicaReply::Vote(Vote::Rejected(promised)) => {
                 self.failure = Some(Failure::Rejected(promised));
             }
+            ReplicaReply::Vote(Vote::LogTooLarge(bytes)) => self.request_large_log(cx, from, bytes),
             ReplicaReply::Vote(vote) => {
                 if let Vote::Promised(accepted) = vote
                     && accepted.supersedes(&self.greatest)
@@ -161,7 +223,13 @@ impl Round {
                 if let Refusal::WrongLayout { .. } = refusal {
                     cx.on_wrong_layout(from);
                 }
-                self.refused_for = self.refused_for.max(Some(QuorumCause::of(&refusal)));
+                if let Refusal::BucketChanged(entry) = &refusal {
+                    // If the entry cannot be merged, the acceptor keeps refusing.
+                    let _ = cx.merge_entry((**entry).clone());
+                    self.has_stale_bucket = true;
+                } else {
+                    self.refused_for = self.refused_for.max(Some(QuorumCause::of(&refusal)));
+                }
                 self.asked.remove(&from);
             }
             _ => {}
@@ -171,6 +239,21 @@ impl Round {
     /// Why acceptors have refused, if any has.
     pub(super) fn refused_for(&self) -> Option<QuorumCause> {
         self.refused_for
+    }
+
+    /// Continues without the buckets that an acceptor has reported as stale. Returns whether there
+    /// was such a report. The caller must then end their requests.
+    pub(super) fn remove_stale_buckets(&mut self, cx: &NodeContext) -> bool {
+        if self.has_stale_bucket
+            && let Phase::Accept { buckets, .. } = &mut self.request.phase
+        {
+            buckets.retain(|id| {
+                cx.buckets
+                    .reject_stale(*id, self.request.vnode.set)
+                    .is_none()
+            });
+        }
+        std::mem::take(&mut self.has_stale_bucket)
     }
 
     /// An acceptor may have lost the request with its connection, so it is asked again.
@@ -183,7 +266,7 @@ impl Round {
     /// again if it is time.
     pub(super) fn advance(&mut self, cx: &mut NodeContext) -> Result<bool, Failure> {
         let has_voted = |node| self.votes.contains_key(&node);
-        let has_failed = |node| node != cx.config.me && !self.asked.contains(&node);
+        let has_failed = |node| node != cx.config.me && !self.asked.contains_key(&node);
         let state = self.quorum.quorum_state(has_voted, has_failed);
         if state == QuorumState::Reached && has_voted(cx.config.me) {
             return Ok(true);
@@ -193,6 +276,10 @@ impl Round {
         }
         if state == QuorumState::Unreachable {
             cx.check_reachable(&self.quorum)?;
+            let sends_log = matches!(self.request.phase, Phase::Accept { .. });
+            if sends_log && self.has_large_log() && self.resends > 0 {
+                return Err(Failure::LargeLogRefused);
+            }
             let soon = cx.now.after(AFTER_REFUSAL.delay(self.resends));
             self.resend_at = self.resend_at.min(soon);
         }

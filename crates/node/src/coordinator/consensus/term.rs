@@ -3,9 +3,10 @@
 //! Each `Accept` round merges the entries that the round before has chosen, and proposes new ones.
 //! So the log has at most two rounds of entries, and a request waits for at most two rounds.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_protocol::{Ballot, LogEntry, Phase, Proposal, RequestId};
+use quorate_protocol::{Ballot, BucketId, KeyChange, LogEntry, Phase, Proposal, RequestId};
 
 use crate::time::Time;
 
@@ -30,6 +31,8 @@ pub(super) struct Term {
     chosen: usize,
     /// The requests whose answers wait for the next successful round, and for the one after it.
     waiting: [Vec<RequestId>; 2],
+    /// The bucket generations that requests have used since the last successful round.
+    used_buckets: BTreeSet<BucketId>,
     /// When to tell the acceptors of the last truncation. `None` if they were told.
     truncate_at: Option<Time>,
 }
@@ -45,6 +48,7 @@ impl Term {
             proposal: Proposal { ballot, ..adopted },
             chosen: 0,
             waiting: Default::default(),
+            used_buckets: BTreeSet::new(),
             truncate_at: None,
         }
     }
@@ -71,16 +75,10 @@ impl Term {
         self.proposal.ballot
     }
 
-    /// The logical time of the vnode, in milliseconds since the Unix epoch.
-    pub(super) fn time_ms(&self) -> u64 {
-        self.proposal.time_us / 1_000
-    }
-
-    /// Raises the logical time to at least `now_ms`, and by at least one microsecond. Returns it as
-    /// a fencing token (rule L14).
-    pub(super) fn advance_time(&mut self, now_ms: u64) -> u64 {
-        self.proposal.time_us = (self.proposal.time_us + 1).max(now_ms * 1_000);
-        self.proposal.time_us
+    /// The next sequence number, which is also the next fencing token (rule L14). The wall clock is
+    /// its lower bound, so that tokens also rise across a restore.
+    pub(super) fn next_sequence(&self, now_ms: u64) -> u64 {
+        (self.proposal.sequence + 1).max(now_ms * 1_000)
     }
 
     /// The entries that the next round merges.
@@ -97,17 +95,26 @@ impl Term {
         self.log_bytes < LOG_BYTES_MAX
     }
 
-    /// Appends the entry of a write. The caller must also advance the time.
-    pub(super) fn append(&mut self, entry: LogEntry) {
-        let sizes = entry.changes.iter().map(|c| c.key.len() + c.record.len());
-        self.log_bytes += sizes.sum::<usize>();
-        self.proposal.log.push(entry);
+    /// Takes the next sequence number, and appends an entry unless there are no changes.
+    pub(super) fn append(&mut self, changes: Vec<KeyChange>, now_ms: u64) -> u64 {
+        self.proposal.sequence = self.next_sequence(now_ms);
+        if !changes.is_empty() {
+            let sizes = changes.iter().map(|c| c.key.len() + c.record.len());
+            self.log_bytes += sizes.sum::<usize>();
+            self.proposal.log.push(LogEntry { changes });
+        }
+        self.proposal.sequence
     }
 
     /// Holds back the answer of a request until the next round succeeds (rule L7). An answer that
     /// depends on entries that are not chosen yet also waits for the round that merges them.
     pub(super) fn hold_back(&mut self, request: RequestId, depends_on_unchosen: bool) {
         self.waiting[usize::from(depends_on_unchosen)].push(request);
+    }
+
+    /// Makes the next round confirm that this generation of a bucket is the latest (rule L7).
+    pub(super) fn use_bucket(&mut self, bucket: BucketId) {
+        self.used_buckets.insert(bucket);
     }
 
     /// The requests whose answers wait for a round.
@@ -141,6 +148,7 @@ impl Term {
             proposal: self.proposal.clone(),
             chosen: self.chosen as u32,
             uses_reserve: false,
+            buckets: self.used_buckets.iter().copied().collect(),
         }
     }
 
@@ -153,6 +161,7 @@ impl Term {
             self.truncate_at = Some(now.after(TRUNCATE_AFTER));
         }
         self.chosen = self.proposal.log.len();
+        self.used_buckets.clear();
         self.waiting.swap(0, 1);
         std::mem::take(&mut self.waiting[1])
     }

@@ -55,7 +55,7 @@ pub(crate) fn decode_operations(write: &Write) -> Result<Decoded, Refusal> {
     let mut named = 0;
     let keys = write.keys.iter().map(|key| match &key.action {
         Action::Change(change) => decode_all(&change.operations, &mut named),
-        Action::Put(_) | Action::Delete | Action::Expire(_) => Ok(Vec::new()),
+        Action::Put(_) | Action::Delete | Action::Expire(_) | Action::Lock(_) => Ok(Vec::new()),
     });
     keys.collect()
 }
@@ -391,6 +391,14 @@ fn action_of(
         return Err(Refusal::NotFound(why));
     }
     let action = match action {
+        // In a linearizable bucket, the owner has turned the operation into a put or a delete.
+        Action::Lock(_) => {
+            return Err(Refusal::Impossible(format!(
+                "bucket '{}' is not linearizable, which locks require; create one with `quorate \
+                 bucket create NAME --consistency linearizable`",
+                target.bucket
+            )));
+        }
         Action::Delete => To::Delete,
         Action::Put(values) => {
             let new = values.iter().map(|new| {

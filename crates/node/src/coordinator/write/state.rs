@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
-use quorate_protocol::{Answer, KeyChange, QuorumCause, QuorumTimeout};
+use quorate_protocol::{Answer, KeyChange, LockOutcome, QuorumCause, QuorumTimeout};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::Fallbacks;
@@ -56,6 +56,8 @@ pub(crate) struct WriteState {
     pub(crate) is_local_read: bool,
     /// The fencing token, if the bucket is linearizable.
     pub(crate) fencing_token: Option<u64>,
+    /// The result for the client, if this write stores a lock.
+    pub(crate) lock_outcome: Option<Box<LockOutcome>>,
     /// Why nodes have refused the write, if any has.
     pub(crate) refused_for: Option<QuorumCause>,
     /// What each node has reported. Nodes that have not reported anything are missing.
@@ -134,6 +136,7 @@ impl WriteState {
             stores_copy: true,
             is_local_read: false,
             fencing_token: None,
+            lock_outcome: None,
             refused_for: None,
             copies: SmallMap::new(),
             asked: SmallMap::new(),

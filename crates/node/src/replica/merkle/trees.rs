@@ -100,9 +100,11 @@ impl<W> Replica<W> {
             Ok(dots) => asked.seen.then(|| dots.copy_of_seen().encode()),
             Err(refusal) => return Some(refused(refusal)),
         };
-        let acceptor = asked.acceptor.then(|| {
+        let acceptor = asked.acceptor.map(|known| {
+            let mut row = self.acceptor_row(asked.vnode).cloned().unwrap_or_default();
+            row.accepted = row.accepted.unless_known(known);
             Box::new(AcceptorReport {
-                row: self.acceptor_row(asked.vnode).cloned().unwrap_or_default(),
+                row,
                 is_intact: self.is_intact(asked.vnode) == Ok(true) && self.corrupt_key_count() == 0,
             })
         });

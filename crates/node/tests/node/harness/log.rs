@@ -81,6 +81,7 @@ impl Cluster {
                     .collect();
                 format!("change {key} by {operations:?}")
             }
+            Action::Lock(operation) => format!("lock {key} {operation:?}"),
             Action::Expire(lifetime) => format!("expire {key} {lifetime:?}"),
         };
         if let Some(sealed) = &write.context {
@@ -129,6 +130,7 @@ impl Cluster {
             }
             Answer::Bucket(bucket) => format!("{bucket:?}"),
             Answer::Layouts(told) => format!("{told:?}"),
+            Answer::Lock(outcome) => format!("{outcome:?}"),
             Answer::Notifications(_) | Answer::Appended(_) => answer.name().to_owned(),
             Answer::Throttle(throttle) => format!("{throttle:?}"),
             Answer::Buckets(buckets) => format!("{buckets:?}"),
@@ -290,6 +292,7 @@ impl Cluster {
             proposal,
             chosen,
             uses_reserve,
+            ..
         } = phase
         else {
             return format!("prepare ballot {round}");
@@ -309,6 +312,7 @@ impl Cluster {
                 let log = self.entries(from, &accepted.log);
                 format!("promised, has {log} of ballot {}", accepted.ballot.round)
             }
+            Vote::LogTooLarge(bytes) => format!("has a log of {bytes} bytes"),
             Vote::Accepted => "accepted".to_owned(),
             Vote::Rejected(promised) => format!("REJECTED for ballot {}", promised.round),
         }

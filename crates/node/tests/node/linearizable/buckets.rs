@@ -41,6 +41,45 @@ fn l1_the_creation_needs_all_nodes() {
 }
 
 #[test]
+fn l1_a_flush_needs_only_a_majority() {
+    for absent in 0..3 {
+        let (mut c, primaries) = caught_up();
+        let (down, up) = (primaries[absent], primaries[(absent + 1) % 3]);
+        c.disconnect(down);
+        let flushed = c.call_and_wait(up, bucket(BUCKET, BucketAction::Clear));
+        assert_eq!(flushed.bucket().consistency, Consistency::Linearizable);
+        c.run_for(10 * SECOND);
+        assert!(c.call_and_wait(up, put(KEY, "new")).is_written());
+
+        // The node that missed the flush still treats the bucket as linearizable.
+        assert!(
+            !c.call_and_wait(down, put(KEY, "stale").with(w(1)))
+                .is_written()
+        );
+        c.reconnect(down);
+        c.run_for(10 * SECOND);
+        assert_eq!(current(&mut c, down), ["new"]);
+    }
+}
+
+#[test]
+fn l7_an_owner_that_missed_a_drop_or_flush_does_not_use_the_old_generation() {
+    for action in [BucketAction::Drop, BucketAction::Clear] {
+        for request in [get(KEY), put(KEY, "lost")] {
+            let (mut c, [owner, second, _]) = caught_up();
+            let change = c.ask(second, bucket(BUCKET, action.clone()));
+            c.settle_without(|e| e.to == owner);
+            c.answer(change).bucket();
+            c.wire.clear();
+            let answer = c.call_and_wait(owner, request).name();
+            assert!(["Refused", "QuorumTimeout"].contains(&answer), "{answer}");
+            c.run_for(SECOND);
+            assert!(current(&mut c, owner).is_empty());
+        }
+    }
+}
+
+#[test]
 fn l1_no_batch_mixes_linearizable_and_ordinary_buckets() {
     let mut c = Cluster::of(3).with_bucket(with_groups());
     let ordinary = PropertyChanges {

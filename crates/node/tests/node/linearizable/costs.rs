@@ -1,8 +1,9 @@
 //! What requests cost: messages, rounds, syncs and rows.
 
+use quorate_protocol::{BucketKind, PropertyChanges};
 use quorate_storage::memory::MemoryDisk;
 
-use super::{caught_up, stocked};
+use super::{caught_up, choose_unnoticed, stocked};
 use crate::harness::*;
 
 /// The work of all nodes for one write.
@@ -86,4 +87,25 @@ fn only_an_owner_that_has_not_caught_up_reads_from_other_replicas() {
             c.settle();
         }
     }
+}
+
+/// Seed 952000868 of the profile `lifecycle`.
+#[test]
+fn a_new_owner_prefetches_the_records_of_an_adopted_log() {
+    let mut c = Cluster::of(3).with_bucket(PropertyChanges {
+        group_by: Some("/".to_owned()),
+        ..linearizable(BucketKind::Register)
+    });
+    c.call_and_wait(0, put("g/first", "v"));
+    c.run_for(SECOND);
+    let owner = (0..3)
+        .find(|at| c.counted(*at, "BallotPrepared") > 0)
+        .unwrap();
+    let other = (owner + 1) % 3;
+    let puts = Vec::from_iter((0..20).map(|number| put(&format!("g/{number}"), "v")));
+    choose_unnoticed(&mut c, owner, other, batch(&puts));
+    c.disconnect(owner);
+    c.make_cold();
+    assert_eq!(c.call_and_wait(other, get("g/0")).values(), ["v"]);
+    assert!(c.cold_reads_max <= 8, "{}", c.cold_reads_max);
 }

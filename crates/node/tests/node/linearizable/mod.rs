@@ -4,13 +4,16 @@
 //! - `rounds` tests Paxos itself (L3 to L10), and duelling proposers.
 //! - `recovery` tests layout changes, lost state, full disks and dropped buckets (L11, L12).
 //! - `time` tests expiry and fencing tokens (L13, L14).
-//! - `costs` counts messages, syncs and rows.
+//! - `locks` tests leases and queues.
+//! - `costs` counts messages, syncs and rows, and `retransmissions` the bytes of a recovery.
 //! - `jepsen` has the known faults of other stores.
 
 mod buckets;
 mod costs;
 mod jepsen;
+mod locks;
 mod recovery;
+mod retransmissions;
 mod rounds;
 mod time;
 

@@ -1,6 +1,7 @@
-//! The logical time of a vnode: expiry and fencing tokens.
+//! Wall clocks: expiry and fencing tokens.
 
-use quorate_protocol::BucketKind;
+use quorate_crdt::redis::Reply;
+use quorate_protocol::{BucketKind, Request};
 
 use super::{caught_up, current, empty, fenced};
 use crate::harness::*;
@@ -47,4 +48,64 @@ fn l14_tokens_rise_at_an_owner_with_a_slower_clock() {
     assert_eq!(c.log_entries(), 0);
     c.disconnect(owner);
     assert!(fenced(&mut c, second, put(KEY, "b")) > earlier);
+}
+
+/// Runs a request while the owner's clock is 20 minutes ahead, and then corrects the clock.
+fn with_fast_clock(c: &mut Cluster, owner: usize, request: Request) -> quorate_protocol::Answer {
+    c.set_clock_to(owner, c.now_ms() + ms(HOUR / 3));
+    let answer = c.call_and_wait(owner, request);
+    c.run_for(SECOND);
+    c.set_clock_to(owner, c.now_ms());
+    answer
+}
+
+#[test]
+fn l13_expiry_works_normally_once_a_clock_is_corrected() {
+    let (mut c, _) = empty(BucketKind::Redis);
+    let token = (0..3)
+        .map(|at| with_fast_clock(&mut c, at, run(KEY, "SET early")).token())
+        .max();
+    assert!(Some(fenced(&mut c, 0, run(KEY, "DEL"))) > token);
+
+    assert_eq!(c.redis(0, KEY, "SET a NX PX 1000"), Reply::ok());
+    c.run_for(2 * SECOND);
+    let absolute = format!("SET b NX EXAT {}", c.now_ms() / 1_000 + 600);
+    assert_eq!(c.redis(0, KEY, &absolute), Reply::ok());
+    assert_eq!(c.redis(0, KEY, &absolute), Reply::Nil);
+}
+
+#[test]
+fn l13_operation_ids_work_normally_once_a_clock_is_corrected() {
+    let (mut c, [owner, ..]) = empty(BucketKind::Counter);
+    with_fast_clock(&mut c, owner, increment(1));
+    let (high, low) = (c.now_ms() >> 16, c.now_ms() & 0xffff);
+    let id = format!("{high:08x}-{low:04x}-7def-8123-456789abcdef");
+    for is_retry in [false, true] {
+        fenced(&mut c, owner, increment_with_id(1, &id, is_retry));
+    }
+    assert_eq!(c.value(owner), Some(quorate_crdt::Value::Counter(2)));
+}
+
+#[test]
+fn l13_a_value_of_any_kind_stays_expired_once_a_clock_is_corrected() {
+    for (kind, write) in [
+        (BucketKind::Register, lasting_ttl(put(KEY, "v"))),
+        (BucketKind::Lww, lasting_ttl(put(KEY, "v"))),
+        (BucketKind::Counter, lasting_ttl(increment(1))),
+        (BucketKind::Set, lasting_ttl(elements(&["a"], &[]))),
+        (BucketKind::Redis, run(KEY, "SET v EX 60")),
+        (BucketKind::Redis, run_all(KEY, &["HSET f v", "EXPIRE 60"])),
+    ] {
+        let (mut c, _) = empty(kind);
+        fenced(&mut c, 0, write.clone());
+        let owner = (0..3)
+            .find(|at| c.counted(*at, "BallotPrepared") > 0)
+            .unwrap();
+        assert_eq!(with_fast_clock(&mut c, owner, get(KEY)), absent());
+        c.disconnect(owner);
+        let next = (owner + 1) % 3;
+        assert_eq!(c.call_and_wait(next, get(KEY)), absent(), "{kind}");
+        fenced(&mut c, next, write);
+        assert_ne!(c.call_and_wait(next, get(KEY)), absent(), "{kind}");
+    }
 }

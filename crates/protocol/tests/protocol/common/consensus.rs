@@ -19,7 +19,7 @@ fn proposal() -> Proposal {
     }];
     Proposal {
         ballot: BALLOT,
-        time_us: 1_800_000_000_000_000,
+        sequence: 1_800_000_000_000_000,
         log: vec![LogEntry { changes }],
     }
 }
@@ -38,23 +38,30 @@ pub(crate) fn report() -> AcceptorReport {
 /// A request of each phase, with a name.
 pub(crate) fn requests(vnode: VnodeId) -> [(&'static str, ReplicaRequest); 2] {
     let request = |phase| ReplicaRequest::Consensus(Box::new(ConsensusRequest { vnode, phase }));
+    let prepare = Phase::Prepare {
+        ballot: BALLOT,
+        known: proposal().version(),
+        bytes_max: 16_384,
+    };
     let accept = Phase::Accept {
         proposal: proposal(),
         chosen: 1,
         uses_reserve: true,
+        buckets: vec![BucketId([0xb0; 16])],
     };
     [
-        ("consensus-prepare", request(Phase::Prepare(BALLOT))),
+        ("consensus-prepare", request(prepare)),
         ("consensus-accept", request(accept)),
     ]
 }
 
 /// Each vote, with a name.
-pub(crate) fn replies() -> [(&'static str, ReplicaReply); 3] {
+pub(crate) fn replies() -> [(&'static str, ReplicaReply); 4] {
     let votes = [
         ("vote-promised", Vote::Promised(Box::new(proposal()))),
         ("vote-accepted", Vote::Accepted),
         ("vote-rejected", Vote::Rejected(BALLOT)),
+        ("vote-log-too-large", Vote::LogTooLarge(70_000)),
     ];
     votes.map(|(name, vote)| (name, ReplicaReply::Vote(vote)))
 }

@@ -71,7 +71,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 14] {
             MaintenanceRequest::Root(RootRequest {
                 vnode: VNODE,
                 seen: true,
-                acceptor: true,
+                acceptor: Some(super::consensus::report().row.accepted.version()),
             }),
         ),
         (

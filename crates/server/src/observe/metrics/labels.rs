@@ -5,12 +5,13 @@ use quorate_protocol::{Answer, KeyAnswer, Refusal, ReplicaRequest, Request};
 use super::table::by_variant;
 
 /// The names of all requests, as in [`Request::name`].
-pub(super) const OPERATIONS: [&str; 15] = [
+pub(super) const OPERATIONS: [&str; 16] = [
     "get",
     "put",
     "delete",
     "change",
     "expire",
+    "lock",
     "batch",
     "list",
     "bucket",

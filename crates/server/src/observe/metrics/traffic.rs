@@ -9,7 +9,7 @@ use super::{Metrics, lock};
 
 /// The operations of clients on keys.
 const READS: [&str; 2] = ["get", "list"];
-const WRITES: [&str; 5] = ["put", "delete", "change", "expire", "batch"];
+const WRITES: [&str; 6] = ["put", "delete", "change", "expire", "lock", "batch"];
 const FAILURES: [&str; 2] = ["refused", "quorum_timeout"];
 
 /// How many seconds the recent numbers cover, with one sample for each second.

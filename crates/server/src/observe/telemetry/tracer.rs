@@ -317,7 +317,7 @@ fn request_name(request: &ReplicaRequest) -> &'static str {
         ReplicaRequest::Ownership(_) => "grant ownership",
         ReplicaRequest::Stopping => "confirm a stop",
         ReplicaRequest::Consensus(asked) => match asked.phase {
-            quorate_protocol::Phase::Prepare(_) => "promise a ballot",
+            quorate_protocol::Phase::Prepare { .. } => "promise a ballot",
             quorate_protocol::Phase::Accept { .. } => "accept a proposal",
         },
         ReplicaRequest::Maintenance(maintenance) => maintenance.name(),

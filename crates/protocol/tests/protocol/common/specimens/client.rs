@@ -193,6 +193,16 @@ fn writes() -> Vec<(&'static str, Write)> {
         again: true,
         lifetime: Some(Lifetime::MsIfNew(60_000)),
     });
+    let lock = |operation| Write::one(KeyWrite::new("locks", "k", Action::Lock(operation)));
+    let client = LockClient {
+        id: text("a1"),
+        name: text("ann"),
+        lease_ms: 15_000,
+    };
+    let acquire = LockOperation::Acquire {
+        client,
+        waits: true,
+    };
     let expire = Action::Expire(Lifetime::MsAtLeast(1_800_000));
     let mut put = write("cart", "ann", put);
     put.condition = Some(Condition::Dots(vec![text("0000002a:7")]));
@@ -215,6 +225,9 @@ fn writes() -> Vec<(&'static str, Write)> {
         ("restore", Write::one(write("cart", "ann", restore))),
         ("delete", with_options(vec![delete])),
         ("change", Write::one(write("hits", "home", change))),
+        ("lock-acquire", lock(acquire)),
+        ("lock-renew", lock(LockOperation::Renew(text("a1")))),
+        ("lock-release", lock(LockOperation::Release(text("a1")))),
         ("expire", Write::one(write("sessions", "ann", expire))),
         ("batch", with_options(several)),
     ]
@@ -527,6 +540,20 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                 generations: 1,
             }),
         ),
+        (
+            "lock-acquired",
+            Answer::Lock(LockOutcome::Acquired { token: 7 }),
+        ),
+        (
+            "lock-busy",
+            Answer::Lock(LockOutcome::Busy(LockBusy {
+                holder: text("ann"),
+                predecessor: Some(text("a1")),
+                retry_after_ms: 5_000,
+            })),
+        ),
+        ("lock-done", Answer::Lock(LockOutcome::Done)),
+        ("lock-not-held", Answer::Lock(LockOutcome::NotHeld)),
         ("appended", Answer::Appended(3)),
         (
             "fenced-keys",

@@ -1,0 +1,193 @@
+//! The state machine of a lock: a holder with a lease, and a FIFO queue. As in etcd, renewals
+//! change only the owner's memory, and a new owner restarts all leases. `docs/design/locks.md` has
+//! the rules.
+
+use std::time::Duration;
+
+use quorate_causal::Record;
+use quorate_crdt::ShownValue;
+use quorate_protocol::{
+    Action, LOCK_WAITERS_MAX, Lifetime, LockBusy, LockClient, LockOperation, LockOutcome,
+    LockRecord, NewValue, Refusal, Value, decode_value,
+};
+
+use crate::cluster::target::Target;
+use crate::coordinator::consensus::leases::{LeaseId, Leases};
+use crate::replica::rows::corrupt;
+use crate::time::Time;
+
+/// A waiter's lease is capped, so that a dead waiter with a long lease does not block the queue.
+const WAITER_LEASE_MAX: Duration = Duration::from_secs(15);
+/// How often a waiter repeats its request within its lease.
+const HEARTBEATS_PER_LEASE: u32 = 3;
+
+/// One lock, while the owner executes an operation on it.
+pub(super) struct Lock<'a> {
+    pub(super) target: &'a Target,
+    pub(super) record: LockRecord,
+    pub(super) leases: &'a mut Leases,
+    /// When the owner's term began. Another owner may have renewed any lease until then.
+    pub(super) term_began: Time,
+    pub(super) now: Time,
+}
+
+fn holder_lease(client: &LockClient) -> Duration {
+    Duration::from_millis(client.lease_ms.into())
+}
+
+fn waiter_lease(client: &LockClient) -> Duration {
+    holder_lease(client).min(WAITER_LEASE_MAX)
+}
+
+/// Decodes the lock in the view of a key, which has no expired values.
+pub(super) fn decode_lock(target: &Target, view: &Record) -> Result<LockRecord, Refusal> {
+    if target.policy.values.has_items {
+        return Err(Refusal::Impossible(format!(
+            "bucket '{}' has kind {}, which cannot store locks; use a bucket of kind register",
+            target.bucket, target.policy.values.name
+        )));
+    }
+    let shown = target.policy.rules().show(view, 0).map_err(corrupt)?;
+    let Some(ShownValue::Whole(values)) = shown.map(|shown| shown.content) else {
+        return Ok(LockRecord::default());
+    };
+    let value = decode_value(&values[0].payload).ok();
+    let value = value.filter(|value| value.data.len() <= LockRecord::BYTES_MAX);
+    let record = value.and_then(|value| serde_json::from_slice(&value.data).ok());
+    record.ok_or_else(|| {
+        Refusal::Conflict(format!(
+            "the value of '{}' is not a lock; use another key",
+            target.key
+        ))
+    })
+}
+
+impl Lock<'_> {
+    /// Executes an operation. Also returns the write that stores its result, if it needs one. That
+    /// write will get the fencing token `token`.
+    pub(super) fn execute(
+        mut self,
+        operation: &LockOperation,
+        token: u64,
+    ) -> Result<(LockOutcome, Option<Action>), Refusal> {
+        let before = self.record.clone();
+        let outcome = match operation {
+            LockOperation::Acquire { client, waits } => self.acquire(client, *waits, token)?,
+            LockOperation::Renew(id) => self.renew(id),
+            LockOperation::Release(id) => self.release(id),
+        };
+        let writes = self.record != before || matches!(outcome, LockOutcome::Acquired { .. });
+        Ok((outcome, writes.then(|| self.write())))
+    }
+
+    fn acquire(
+        &mut self,
+        client: &LockClient,
+        waits: bool,
+        token: u64,
+    ) -> Result<LockOutcome, Refusal> {
+        if self
+            .record
+            .clients()
+            .any(|other| other.id == client.id && other != client)
+        {
+            let why = "the lock has a client with this id but another name or lease; use a new id";
+            return Err(Refusal::Conflict(why.to_owned()));
+        }
+        self.restart_lease(&client.id);
+        self.remove_expired_waiters();
+        if let Some(mut busy) = self.blockers_of(client) {
+            let waiters = &mut self.record.waiters;
+            if !waiters.contains(client) {
+                if waits && waiters.len() < LOCK_WAITERS_MAX {
+                    waiters.push(client.clone());
+                } else {
+                    busy.predecessor = None;
+                    self.forget_lease(&client.id);
+                }
+            }
+            return Ok(LockOutcome::Busy(busy));
+        }
+        self.record.waiters.retain(|waiter| waiter != client);
+        if let Some(expired) = self.record.holder.take_if(|holder| holder != client) {
+            self.forget_lease(&expired.id);
+        }
+        self.record.holder = Some(client.clone());
+        Ok(LockOutcome::Acquired { token })
+    }
+
+    /// Describes the live clients ahead of this one. `None` if it may hold the lock.
+    fn blockers_of(&self, client: &LockClient) -> Option<LockBusy> {
+        let holder = self.record.holder.iter().map(|it| (it, holder_lease(it)));
+        let holder = holder.filter(|(it, lease)| !self.remaining(it, *lease).is_zero());
+        let waiters = self.record.waiters.iter().map(|it| (it, waiter_lease(it)));
+        let mut ahead = holder.chain(waiters).take_while(|(it, _)| *it != client);
+        let first = ahead.next()?;
+        let (predecessor, lease) = ahead.last().unwrap_or(first);
+        let heartbeat = waiter_lease(client) / HEARTBEATS_PER_LEASE;
+        let retry_after = self.remaining(predecessor, lease).min(heartbeat);
+        Some(LockBusy {
+            holder: first.0.name.clone(),
+            predecessor: Some(predecessor.id.clone()),
+            retry_after_ms: retry_after.as_micros().div_ceil(1_000) as u32,
+        })
+    }
+
+    fn renew(&mut self, id: &str) -> LockOutcome {
+        if self.record.holder.as_ref().is_none_or(|it| it.id != id) {
+            return LockOutcome::NotHeld;
+        }
+        self.restart_lease(id);
+        LockOutcome::Done
+    }
+
+    fn release(&mut self, id: &str) -> LockOutcome {
+        if self.record.clients().all(|client| client.id != id) {
+            return LockOutcome::NotHeld;
+        }
+        self.record.holder.take_if(|holder| holder.id == id);
+        self.record.waiters.retain(|waiter| waiter.id != id);
+        self.remove_expired_waiters();
+        LockOutcome::Done
+    }
+
+    fn remove_expired_waiters(&mut self) {
+        for waiter in std::mem::take(&mut self.record.waiters) {
+            if self.remaining(&waiter, waiter_lease(&waiter)).is_zero() {
+                self.forget_lease(&waiter.id);
+            } else {
+                self.record.waiters.push(waiter);
+            }
+        }
+    }
+
+    /// An upper bound of the time for which a client may still rely on its lease.
+    fn remaining(&self, client: &LockClient, lease: Duration) -> Duration {
+        let renewed = self
+            .leases
+            .last_renewal(LeaseId::new(self.target, &client.id));
+        lease.saturating_sub(self.now.since(renewed.max(self.term_began)))
+    }
+
+    fn restart_lease(&mut self, id: &str) {
+        self.leases.renew(LeaseId::new(self.target, id), self.now);
+    }
+
+    fn forget_lease(&mut self, id: &str) {
+        self.leases.remove(LeaseId::new(self.target, id));
+    }
+
+    /// The write of the record. It has no TTL, because no wall clock may end a lease.
+    fn write(&self) -> Action {
+        if self.record.clients().next().is_none() {
+            return Action::Delete;
+        }
+        let json = serde_json::to_vec(&self.record).expect("a record has only texts and numbers");
+        let value = Value {
+            content_type: Some("application/json".to_owned()),
+            ..Value::new(json)
+        };
+        let lifetime = Some(Lifetime::Unlimited);
+        Action::Put(vec![NewValue { value, lifetime }])
+    }
+}
