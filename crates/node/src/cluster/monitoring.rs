@@ -16,7 +16,7 @@ use crate::cluster::layouts::Layouts;
 /// machine that is down, and another one that has missed reports.
 const NEAR: usize = 4;
 /// The number in each other region.
-const FAR: usize = 3;
+pub(crate) const FAR: usize = 3;
 /// How many machines are considered, so that no zone has most of the witnesses.
 const CANDIDATES: usize = 16;
 
@@ -28,6 +28,8 @@ pub(crate) struct Monitoring {
     monitored: BTreeSet<NodeId>,
     /// For each node: how many nodes of its region monitor it.
     observers: BTreeMap<NodeId, usize>,
+    /// For each node: how many nodes of other regions do.
+    remote_observers: BTreeMap<NodeId, usize>,
 }
 
 impl Monitoring {
@@ -38,7 +40,7 @@ impl Monitoring {
             own.monitored.extend(others.take(NEAR));
         }
         let is_alive = |node: &NodeId| *node == me || !layouts.is_dead(*node);
-        let mut near_pairs = BTreeSet::new();
+        let (mut near_pairs, mut far_pairs) = (BTreeSet::new(), BTreeSet::new());
         for layout in layouts.writing().rev() {
             let rings = Vec::from_iter(layout.regions().map(|name| MachineRing::new(layout, name)));
             for ring in &rings {
@@ -49,12 +51,12 @@ impl Monitoring {
                         near.iter()
                             .flat_map(|other| [(node, *other), (*other, node)]),
                     );
+                    let far = rings.iter().filter(|other| !std::ptr::eq(*other, ring));
+                    let far = far.flat_map(|other| other.around(position).take(FAR));
+                    let far = Vec::from_iter(far.map(|(_, node)| node).filter(is_alive));
+                    far_pairs.extend(far.iter().map(|other| (node, *other)));
                     if node == me {
-                        let far = rings.iter().filter(|other| *other != ring);
-                        let far = far.flat_map(|other| {
-                            other.around(position).take(FAR).map(|(_, node)| node)
-                        });
-                        own.witnesses = far.filter(is_alive).chain(near).collect();
+                        own.witnesses = far.into_iter().chain(near).collect();
                         own.monitored.extend(&own.witnesses);
                     }
                 }
@@ -63,6 +65,9 @@ impl Monitoring {
         for (observer, node) in near_pairs {
             *own.observers.entry(node).or_default() += 1;
             own.monitored.extend((observer == me).then_some(node));
+        }
+        for (_, node) in far_pairs {
+            *own.remote_observers.entry(node).or_default() += 1;
         }
         own
     }
@@ -83,13 +88,17 @@ impl Monitoring {
     pub(crate) fn observers_of(&self, node: NodeId) -> Option<usize> {
         self.observers.get(&node).copied()
     }
+
+    /// How many nodes of other regions monitor a node.
+    pub(crate) fn remote_observers_of(&self, node: NodeId) -> usize {
+        self.remote_observers.get(&node).copied().unwrap_or(0)
+    }
 }
 
 /// The index of a machine in its ring, and of a node on this machine.
 type Position = (usize, usize);
 
 /// The machines of one region, each with its zone and its nodes. Each zone is spread evenly.
-#[derive(PartialEq)]
 struct MachineRing<'a>(Vec<(&'a str, Vec<NodeId>)>);
 
 impl<'a> MachineRing<'a> {

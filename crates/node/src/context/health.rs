@@ -1,16 +1,17 @@
 //! Detects gray failures: nodes that are up, but slow, hanging or flapping. Decision 54 gives the
 //! reasons.
 //!
-//! Once a second, each node checks its own disk, and the peers that it monitors in its region. Its
-//! commit reports are the probes, and carry its suspicions to all nodes. So connected nodes count
-//! the same votes.
+//! Once a second, each node checks its own disk, and the peers that it monitors. Its commit reports
+//! are the probes, and carry its suspicions to all nodes. So connected nodes count the same votes.
 //!
-//! - A node is *suspected* if it says so itself, or if most of these observers do.
+//! - A node is *suspected* if it says so itself, or if most of its observers in its own region or
+//!   in the other regions do.
 //! - A suspected node is *avoided* as a coordinator, if the healthy nodes are a majority.
+//! - A suspected or full node is *degraded* for a vnode that has better owners.
 //! - A suspected node is *unhealthy* once its symptom has lasted. Only then are operators told.
 //!
-//! *Invariant:* health changes only the order of preference. Quorums, replication, permissions and
-//! maintenance depend on [`NodeContext::is_up`] alone.
+//! *Invariant:* health changes only the order of preference, and rule A9. All other quorums,
+//! replication, permissions and maintenance depend on [`NodeContext::is_up`] alone.
 
 use std::time::Duration;
 
@@ -18,6 +19,8 @@ use quorate_protocol::{HealthReport, RequestId, Suspicion, Symptom};
 use quorate_ring::NodeId;
 use quorate_storage::Batch;
 
+use crate::cluster::monitoring::FAR;
+use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -28,6 +31,9 @@ const ROUND: Duration = Duration::from_secs(1);
 /// A probe or a commit is late from this delay on. It must not be shorter than the stall from which
 /// `docs/using/guarantees.md` calls a node slow, because another coordinator may leave a sibling.
 const LATE: Duration = Duration::from_millis(500);
+
+/// The same for a probe to another region. It is about twice the longest terrestrial round trip.
+const LATE_REMOTE: Duration = Duration::from_millis(750);
 
 /// A late node is an outlier if its delay is this many times that of the others.
 const OUTLIER_FACTOR: u32 = 4;
@@ -60,6 +66,11 @@ const SLOW: Rule = Rule {
     reset_after: 2,
     probation: 5,
     doublings_max: 3,
+};
+
+const SLOW_LINK: Rule = Rule {
+    symptom: Symptom::SlowLink,
+    ..SLOW
 };
 
 const SYNCS_HANG: Rule = Rule {
@@ -134,9 +145,12 @@ pub(crate) struct PeerHealth {
     /// The delay of the last round's probe. `None` for nodes that are down, idle or in other
     /// regions.
     delay: Option<Duration>,
+    /// The same for monitored nodes in other regions.
+    remote_delay: Option<Duration>,
     /// Whether its connection was lost in this round, without a planned stop.
     was_lost: bool,
     slow: Damper,
+    slow_link: Damper,
     flapping: Damper,
     suspicion: Option<Suspicion>,
     report: HealthReport,
@@ -203,6 +217,12 @@ impl Health {
     }
 }
 
+/// The worst suspicion that a majority of the voters has at least.
+fn of_majority(mut votes: Vec<Suspicion>, voters: usize) -> Option<Suspicion> {
+    votes.sort_unstable();
+    votes.into_iter().rev().nth(voters / 2)
+}
+
 fn is_outlier(delay: Duration, others: Duration) -> bool {
     delay >= LATE.max(others * OUTLIER_FACTOR)
 }
@@ -226,13 +246,18 @@ impl NodeContext {
         health.oldest_commit_at = oldest;
         // An idle disk proves nothing, so it gets a sync to do.
         let symptom = health.suspected.get(&self.config.me).map(|s| s.symptom);
-        if oldest.is_none() && matches!(symptom, Some(Symptom::SyncsHang | Symptom::Slow)) {
+        if oldest.is_none()
+            && matches!(
+                symptom,
+                Some(Symptom::SyncsHang | Symptom::Slow | Symptom::SlowLink)
+            )
+        {
             let _ = self.replica.commit_synced(Batch::new());
             health.oldest_commit_at = Some(self.now);
         }
     }
 
-    /// Outlier detection. Only nodes of one region are comparable.
+    /// Outlier detection. Only nodes of one region are comparable, so others have a fixed limit.
     fn check_peers(&mut self) {
         let (now, monitored) = (self.now, self.monitoring.monitored());
         let near = Vec::from_iter(
@@ -245,8 +270,10 @@ impl NodeContext {
         let (mut delays, mut is_any_stable) = (Vec::new(), false);
         for (node, peer) in self.peers.iter_mut() {
             let (health, is_near) = (&mut peer.health, near.contains(&node));
-            let probe = health.probe.take().filter(|_| is_near);
-            health.delay = probe.map(|probe| probe.answered_at.unwrap_or(now).since(probe.sent_at));
+            let probe = health.probe.take().filter(|_| monitored.contains(node));
+            let delay = probe.map(|probe| probe.answered_at.unwrap_or(now).since(probe.sent_at));
+            health.delay = delay.filter(|_| is_near);
+            health.remote_delay = delay.filter(|_| !is_near);
             delays.extend(health.delay);
             health.was_lost &= is_near;
             is_any_stable |= is_near && peer.up && !health.was_lost;
@@ -257,6 +284,7 @@ impl NodeContext {
         delays.sort_unstable();
         let median = delays.get(delays.len().saturating_sub(1) / 2).copied();
         self.health.median_delay = median;
+        let is_well_connected = self.is_well_connected();
         for (_, peer) in self.peers.iter_mut() {
             let health = &mut peer.health;
             // A probation counts only while the node is connected.
@@ -268,9 +296,25 @@ impl NodeContext {
                 && !health.report.is_saturated;
             // If this node has lost all connections, the fault is its own.
             let has_flapped = std::mem::take(&mut health.was_lost) && is_any_stable;
+            let has_slow_link = health.remote_delay >= Some(LATE_REMOTE)
+                && is_well_connected
+                && !health.report.is_saturated;
             let slow = health.slow.count(&SLOW, is_slow);
+            let slow = slow.max(health.slow_link.count(&SLOW_LINK, has_slow_link));
             health.suspicion = slow.max(health.flapping.count(&FLAPPING, has_flapped));
         }
+    }
+
+    /// Whether this node is on the larger side of its slow links to other regions. Its own region
+    /// counts with at most as many nodes as it monitors in each other one.
+    fn is_well_connected(&self) -> bool {
+        let (mut local, mut prompt, mut late) = (1, 0, 0);
+        for health in self.peers.values().map(|peer| &peer.health) {
+            local += usize::from(health.delay.is_some_and(|delay| delay < LATE));
+            prompt += usize::from(health.remote_delay.is_some_and(|delay| delay < LATE));
+            late += usize::from(health.remote_delay >= Some(LATE));
+        }
+        local.min(FAR) + prompt > late
     }
 
     /// This node's votes.
@@ -304,19 +348,22 @@ impl NodeContext {
         }
         let verdict = |(node, mut votes): (NodeId, SmallMap<NodeId, Suspicion>)| {
             let own = votes.remove(&node);
-            let mut others: Vec<Suspicion> = votes.values().copied().collect();
-            others.sort_unstable();
+            let is_remote = |vote: &Suspicion| vote.symptom == Symptom::SlowLink;
+            let (remote, local) = votes.values().copied().partition(is_remote);
             let voters = self.monitoring.observers_of(node);
             let voters = voters.unwrap_or_else(|| self.region_members(node).len() - 1);
-            // The worst suspicion that a majority of the voters has at least.
-            let of_majority = others.into_iter().rev().nth(voters / 2);
-            let worst = own.max(of_majority)?;
+            let remote = of_majority(remote, self.monitoring.remote_observers_of(node));
+            let worst = own.max(of_majority(local, voters)).or(remote)?;
             // A node whose disk hangs is also slow. It knows the cause best.
             let symptom = own.unwrap_or(worst).symptom;
             Some((node, Suspicion { symptom, ..worst }))
         };
         self.health.suspected = votes.into_iter().filter_map(verdict).collect();
-        let suspected = self.health.suspected.keys().copied();
+        // A slow link to other regions does not concern the requests within a region.
+        let suspected = self.health.suspected.iter();
+        let suspected = suspected
+            .filter(|(_, s)| s.symptom != Symptom::SlowLink)
+            .map(|(node, _)| *node);
         self.health.avoided = suspected.filter(|node| self.can_spare(*node)).collect();
     }
 
@@ -327,14 +374,52 @@ impl NodeContext {
         if nodes.len() == 1 {
             nodes = Vec::from_iter(self.layouts.nodes());
         }
-        let is_healthy = |node: &&NodeId| {
-            let is_full = self
-                .peers
-                .get(*node)
-                .map_or(self.replica.is_full(), |peer| peer.full.is_some());
-            self.is_up(**node) && !is_full && !self.health.suspected.contains_key(*node)
+        nodes
+            .iter()
+            .filter(|node| self.is_healthy(**node, false))
+            .count()
+            > nodes.len() / 2
+    }
+
+    fn has_full_disk(&self, node: NodeId) -> bool {
+        let peer = self.peers.get(&node);
+        peer.map_or_else(|| self.replica.is_full(), |peer| peer.full.is_some())
+    }
+
+    /// Whether a node is up, has disk space, and has no symptom that matters.
+    fn is_healthy(&self, node: NodeId, spans_regions: bool) -> bool {
+        let suspicion = self.health.suspected.get(&node);
+        let is_suspect = suspicion.is_some_and(|s| spans_regions || s.symptom != Symptom::SlowLink);
+        self.is_up(node) && !self.has_full_disk(node) && !is_suspect
+    }
+
+    /// Whether a node is up, but counts as down for the ownership among these replicas, and for
+    /// rule A9. A node knows that its disk is full or hangs. Other symptoms are opinions, which
+    /// count only if most replicas are healthy.
+    pub(crate) fn is_degraded(&self, node: NodeId, replicas: &[ReplicaNode]) -> bool {
+        let spans_regions = || replicas.iter().any(|it| it.region != replicas[0].region);
+        let is_outvoted = || {
+            let healthy = replicas
+                .iter()
+                .filter(|it| self.is_healthy(it.node, spans_regions()));
+            healthy.count() > replicas.len() / 2
         };
-        nodes.iter().filter(is_healthy).count() > nodes.len() / 2
+        let is_suspect = match self.health.suspected.get(&node).map(|s| s.symptom) {
+            None => false,
+            Some(Symptom::SyncsHang | Symptom::ReadsHang) => true,
+            Some(Symptom::Slow | Symptom::Flapping) => self.health.avoids(node) || is_outvoted(),
+            Some(Symptom::SlowLink) => spans_regions() && is_outvoted(),
+        };
+        is_suspect || (self.has_full_disk(node) && self.is_up(node))
+    }
+
+    /// Whether most of a vnode's replicas in a region are up and not degraded.
+    pub(crate) fn has_working_majority(&self, region: u16, replicas: &[ReplicaNode]) -> bool {
+        let there = replicas.iter().filter(|it| it.region == region);
+        let works = |it: &&ReplicaNode| {
+            !it.is_dead && self.is_up(it.node) && !self.is_degraded(it.node, replicas)
+        };
+        there.clone().filter(works).count() > there.count() / 2
     }
 
     /// A node, and all others in its region.

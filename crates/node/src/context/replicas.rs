@@ -72,7 +72,7 @@ impl NodeContext {
     }
 
     /// The home regions of a key in the live layouts, as numbers. Leaves out this node's region,
-    /// and each region in which no majority of the replicas is up.
+    /// and each region in which most replicas are down or degraded.
     ///
     /// An owner's quorums include a majority of each of them. So while a home region moves, the
     /// owners in both regions read each other's writes.
@@ -80,9 +80,7 @@ impl NodeContext {
         let placement = &target.policy.placement;
         let homes = placement.writers(target.vnode.partition).filter_map(|all| {
             let home = all.first()?.region;
-            let at_home = all.iter().take_while(|replica| replica.region == home);
-            let up = at_home.clone().filter(|r| !r.is_dead && self.is_up(r.node));
-            (home != placement.region() && up.count() > at_home.count() / 2).then_some(home)
+            (home != placement.region() && self.has_working_majority(home, all)).then_some(home)
         });
         homes.collect()
     }

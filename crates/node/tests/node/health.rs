@@ -20,7 +20,7 @@ fn counting(nodes: usize) -> (Cluster, [usize; 3]) {
 }
 
 /// Lets time pass, while these disks do nothing.
-fn run_without_disks(c: &mut Cluster, time: Duration, hanging: &[usize]) {
+pub(crate) fn run_without_disks(c: &mut Cluster, time: Duration, hanging: &[usize]) {
     for _ in 0..ms(time) / 20 {
         c.pass(20 * MS);
         c.deliver_all(|_| true);

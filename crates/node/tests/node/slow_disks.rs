@@ -107,8 +107,8 @@ fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
         assert_eq!(c.refusal(refused), Refusal::Overloaded, "n{at}");
     }
 
-    // A nearly full disk refuses puts from all nodes, so another replica coordinates them. But it
-    // accepts deletes.
+    // A nearly full disk refuses puts from all nodes, so another replica becomes the owner,
+    // also for deletes.
     c.sync(SLOW);
     c.free_bytes(SLOW, 99);
     let created = c.ask(SLOW, create());
@@ -117,9 +117,10 @@ fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
     let read = c.ask(0, get(&key).with(r(2)));
     c.settle_without_disk(SLOW);
     let created = Condition::Dots(c.answer(read).dots());
-    c.ask(SLOW, delete(&key).on_condition(created));
-
-    assert!(!c.wire.iter().any(is_forwarded));
+    let deleted = c.ask(SLOW, delete(&key).on_condition(created));
+    assert_eq!(c.recipients(is_forwarded), [c.replicas(&key)[1]]);
+    c.settle_without_disk(SLOW);
+    assert_eq!(*c.answer(deleted), changed());
 }
 
 /// The replica lacks the writes that it has refused, until it is compared with the others.

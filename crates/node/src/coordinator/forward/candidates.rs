@@ -30,7 +30,8 @@ pub(crate) struct Routing {
 ///   of a region do. A node that is about to stop comes last.
 /// - While its vnode is incomplete, this node is the last choice for exclusive writes, and for
 ///   writes that return the value.
-/// - A node that is avoided for its health is the last choice for all requests.
+/// - A node that is avoided for its health is the last choice for all requests. For exclusive
+///   ones, so is a degraded replica, and a region that has no quorum without it.
 /// - While its disk lags behind that of another replica, this node passes on writes that are not
 ///   exclusive.
 /// - This node is the last choice for all requests until it has compared its bucket table.
@@ -50,21 +51,33 @@ pub(crate) fn candidates(
         .map(|replica| replica.node);
     let is_replica = replicas.clone().any(|node| node == me);
     let awaits_schema = !cx.may(permission_to_coordinate(target.id));
-    if let Some(exclusive) = routing.exclusive {
-        // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
-        // that add data. With a wrong clock, it refuses all writes that store the time.
+    if routing.exclusive.is_some() {
+        // With a slow disk, a node refuses only some writes. With a wrong clock, it refuses all
+        // writes that store the time.
         let has_no_time =
             target.policy.values.needs_clock_to_own() && cx.clock_state() != ClockState::Right;
-        let always_refuses =
-            (cx.replica.is_full() && exclusive.adds) || has_no_time || awaits_schema;
-        let cannot_propose = target.policy.is_linearizable()
-            && (cx.check_may_propose(target.vnode).is_err()
-                || cx.check_room_to_own(target.vnode).is_err());
+        let always_refuses = has_no_time || awaits_schema;
+        let cannot_propose =
+            target.policy.is_linearizable() && cx.check_may_propose(target.vnode).is_err();
         let comes_last = always_refuses || cannot_propose || !cx.replica.is_complete(target.vnode);
         let mut nodes = Vec::from_iter(replicas.filter(|node| *node == me || cx.is_up(*node)));
+        let placement = &target.policy.placement;
+        let all = &Vec::from_iter(routing.locality.replicas(cx, target).copied());
+        let degraded = Vec::from_iter(all.iter().filter(|it| cx.is_degraded(it.node, all)));
         nodes.sort_by_key(|node| {
-            let is_avoided = cx.health.avoids(*node);
-            (cx.is_stopping(*node), is_avoided, *node == me && comes_last)
+            let is_degraded = degraded.iter().any(|it| it.node == *node);
+            // Without consensus, an owner needs a quorum in its own region.
+            let lacks_quorum = !target.policy.is_linearizable()
+                && degraded.iter().any(|it| {
+                    it.region == placement.region_of(*node)
+                        && !cx.has_working_majority(it.region, all)
+                });
+            (
+                cx.is_stopping(*node),
+                lacks_quorum,
+                is_degraded,
+                *node == me && comes_last,
+            )
         });
         return nodes;
     }

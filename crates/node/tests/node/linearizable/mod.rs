@@ -5,11 +5,13 @@
 //! - `recovery` tests layout changes, lost state, full disks and dropped buckets (L11, L12).
 //! - `time` tests expiry and fencing tokens (L13, L14).
 //! - `locks` tests leases and queues.
+//! - `degraded` tests that a degraded replica loses its ownership.
 //! - `costs` counts messages, syncs and rows, and `retransmissions` the bytes of a recovery.
 //! - `jepsen` has the known faults of other stores.
 
 mod buckets;
 mod costs;
+mod degraded;
 mod jepsen;
 mod locks;
 mod recovery;

@@ -1,0 +1,84 @@
+//! A degraded owner in a small region is replaced like a dead one, with and without consensus.
+
+use std::time::Duration;
+
+use quorate_protocol::{Answer, BucketKind, Condition, PropertyChanges};
+
+use crate::harness::*;
+use crate::health::run_without_disks;
+
+const ONE_PER_REGION: &[&str] = &["ap", "eu", "us"];
+const TWO_PER_REGION: &[&str] = &["ap", "ap", "eu", "eu", "us", "us"];
+
+/// A cluster with a value, and the owner of its key.
+fn cluster(regions: &[&str], n: u8, properties: PropertyChanges) -> (Cluster, usize) {
+    let mut c = Cluster::at_rest_in(regions, calm()).with_bucket(PropertyChanges {
+        n: Some(n),
+        regions: Some(ONE_PER_REGION.iter().map(|name| name.to_string()).collect()),
+        ..properties
+    });
+    c.call_and_wait(0, put(KEY, "old").on_condition(Condition::Absent));
+    let owner = (0..regions.len()).find(|at| c.counted(*at, "OwnershipAcquired") > 0);
+    (c, owner.unwrap())
+}
+
+/// `run` lets time pass while the owner is degraded. Ten seconds later, conditional puts succeed.
+fn assert_replaced(regions: &[&str], n: u8, run: impl Fn(&mut Cluster, usize, Duration)) {
+    for properties in [with_kind, linearizable] {
+        let (mut c, owner) = cluster(regions, n, properties(BucketKind::Register));
+        let other = regions.len() - 1;
+        c.ask(other, delete(KEY).on_condition(Condition::Present));
+        run(&mut c, owner, 10 * SECOND);
+        c.ask(other, delete(KEY));
+        run(&mut c, owner, 3 * SECOND);
+        let caller = c.ask(other, put(KEY, "new").on_condition(Condition::Absent));
+        run(&mut c, owner, 3 * SECOND);
+        let answer = c.answer_to(caller).map(Answer::name);
+        assert_eq!(answer, Some("Written"), "{:?}", c.answer_to(caller));
+    }
+}
+
+fn hanging_syncs(c: &mut Cluster, owner: usize, time: Duration) {
+    run_without_disks(c, time, &[owner]);
+}
+
+#[test]
+fn an_owner_whose_syncs_hang_is_replaced_in_a_region_of_one() {
+    assert_replaced(ONE_PER_REGION, 1, hanging_syncs);
+}
+
+#[test]
+fn an_owner_whose_syncs_hang_is_replaced_in_a_region_of_two() {
+    assert_replaced(TWO_PER_REGION, 1, hanging_syncs);
+}
+
+#[test]
+fn a_home_region_without_a_working_quorum_is_replaced() {
+    assert_replaced(TWO_PER_REGION, 2, hanging_syncs);
+}
+
+#[test]
+fn an_owner_with_a_full_disk_is_replaced() {
+    assert_replaced(ONE_PER_REGION, 1, |c, owner, time| {
+        c.free_bytes(owner, 1);
+        c.run_for(time);
+    });
+}
+
+#[test]
+fn an_owner_behind_a_slow_link_is_replaced() {
+    assert_replaced(ONE_PER_REGION, 1, |c, owner, time| {
+        c.run_with_delay(time, 4 * SECOND, |e| e.involves(owner));
+    });
+}
+
+#[test]
+fn wan_latency_and_one_slow_link_move_no_owner() {
+    let to_home: fn(&Envelope) -> bool = |e| e.to == 0;
+    for (delay, is_slow) in [(400 * MS, to_home), (2 * SECOND, |e| e.goes(1, 0))] {
+        let (mut c, owner) = cluster(ONE_PER_REGION, 1, linearizable(BucketKind::Register));
+        c.run_with_delay(10 * SECOND, delay, is_slow);
+        c.ask(2, get(KEY));
+        assert_eq!((owner, c.recipients(is_forwarded)), (0, vec![0]));
+    }
+}
