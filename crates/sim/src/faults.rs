@@ -41,6 +41,10 @@ pub(crate) struct Faults {
     pub(crate) sync_stall: f64,
     /// The node with a gray failure, if the seed has one.
     pub(crate) gray_node: Option<usize>,
+    /// The node whose disk completes no further write.
+    pub(crate) hanging_disk: Option<usize>,
+    /// The node that gets all messages late, by [`SLOW_NODE_US`].
+    pub(crate) slow_node: Option<usize>,
     /// Chance that a sync fails. The node then acknowledges no more writes.
     pub(crate) sync_failure: f64,
     /// Maximum time for which a request waits for reads of the disk, in microseconds.
@@ -57,6 +61,9 @@ pub(crate) struct Faults {
 /// The additional time of records on a slow link, in microseconds. It is longer than a node's first
 /// timeout for such a message.
 pub(crate) const SLOW_RECORDS_US: u64 = 6_000_000;
+
+/// The latency towards a node with a slow link, in microseconds.
+const SLOW_NODE_US: u64 = 1_600_000;
 
 /// Maximum delay of a late merge, in microseconds.
 pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;
@@ -126,6 +133,8 @@ impl Faults {
             sync_us_max: 3_000,
             sync_stall: 0.0,
             gray_node: None,
+            hanging_disk: None,
+            slow_node: None,
             sync_failure: 0.0,
             parked_us_max: 0,
             os_durability: false,
@@ -149,6 +158,9 @@ impl Faults {
 
     /// The least latency towards a node. At a gray node, all messages are stragglers if any are.
     pub(crate) fn delay_us_min(&self, to: usize) -> u64 {
+        if self.slow_node == Some(to) {
+            return SLOW_NODE_US;
+        }
         u64::from(self.gray_node == Some(to) && self.straggler > 0.0) * 600_000
     }
 

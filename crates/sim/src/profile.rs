@@ -40,6 +40,8 @@ pub struct Profile {
     pub cuts: bool,
     /// Whether an operator moves all replicas of these clients, and then declares the owner dead.
     pub moves: bool,
+    /// Whether one replica is degraded, and conditional puts must succeed within ten seconds.
+    pub degraded: bool,
     /// Whether an operator takes the cluster through its life. Only admitted nodes run, and each
     /// node starts from layout 1.
     pub lifecycle: bool,
@@ -82,6 +84,7 @@ impl Profile {
         linearizable: false,
         cuts: false,
         moves: false,
+        degraded: false,
         lifecycle: false,
         mixed: false,
         default_limits: false,
@@ -253,6 +256,15 @@ impl Profile {
         cuts: true,
         ..Profile::LINEARIZABLE.without_alterations()
     };
+    /// One node has hanging syncs, a full disk or a slow link, or has had a fast clock.
+    pub const LINEARIZABLE_DEGRADED: Profile = Profile {
+        name: "linearizable-degraded",
+        faults: false,
+        changes: false,
+        degraded: true,
+        spares: 0,
+        ..Profile::LINEARIZABLE.without_alterations()
+    };
     /// Linearizable buckets, whose replicas all move at once. Then their owner is declared dead,
     /// but keeps running and still reaches one replica.
     pub const LINEARIZABLE_MOVES: Profile = Profile {
@@ -277,7 +289,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 31] = [
+    pub const ALL: [Profile; 32] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -299,6 +311,7 @@ impl Profile {
         Profile::LINEARIZABLE,
         Profile::LINEARIZABLE_HANDOVERS,
         Profile::LINEARIZABLE_CUTS,
+        Profile::LINEARIZABLE_DEGRADED,
         Profile::LINEARIZABLE_MOVES,
         Profile::LIFECYCLE,
         Profile::focused(Focus::LostRecords),

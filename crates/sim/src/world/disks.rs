@@ -13,7 +13,8 @@ impl World {
         } else {
             committed == pending.durable_up_to.synced
         };
-        if self.slots[i].syncing || self.slots[i].disk_failed || is_done {
+        let hangs = self.faults.hanging_disk == Some(i);
+        if hangs || self.slots[i].syncing || self.slots[i].disk_failed || is_done {
             return;
         }
         if self.profile.mutant == Some(Mutant::AckBeforeSync) {

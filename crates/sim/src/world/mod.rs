@@ -360,7 +360,7 @@ impl World {
         // A slow disk is a fault: its replica refuses reads, and fallbacks take its place.
         let has_fixed_faults =
             profile.focus.is_some() || profile.overload || profile.hiccups || profile.home_moves;
-        let cold_reads = cold_reads.filter(|_| !has_fixed_faults);
+        let cold_reads = cold_reads.filter(|_| !has_fixed_faults && !profile.degraded);
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         if profile.overload {
             // A request may wait for a stalled node, and then in its queues.
@@ -390,11 +390,12 @@ impl World {
         // In some seeds, a few writes are already too many for a disk that is busy.
         let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
         // Handovers and sloppy quorums are exact only while the replicas accept all writes.
-        let disk_backlog_bytes_max = if profile.restarts || profile.hiccups || profile.cuts {
-            usize::MAX
-        } else {
-            disk_backlog_bytes_max
-        };
+        let disk_backlog_bytes_max =
+            if profile.restarts || profile.hiccups || profile.cuts || profile.degraded {
+                usize::MAX
+            } else {
+                disk_backlog_bytes_max
+            };
         let nodes = nodes + profile.spares;
         // This is slow in most seeds, so that much happens while a layout changes.
         let bootstrap_bytes_per_second = if profile.changes {

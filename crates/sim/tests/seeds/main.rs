@@ -337,6 +337,7 @@ fn seeds_with_linearizable_buckets_hold() {
         "linearizable: refused",
         "linearizable: unknown",
         "linearizable: retry",
+        "lock acquired",
     ];
     let sometimes = [&ALTERATIONS[..], &sometimes[..]].concat();
     first_seeds_hold(60, &Profile::LINEARIZABLE, &sometimes);
@@ -354,6 +355,13 @@ fn linearizable_requests_survive_handovers() {
 fn linearizable_requests_succeed_with_a_connected_majority() {
     let sometimes = ["cut link", "minority down", "ProposerBackedOff"];
     first_seeds_hold(12, &Profile::LINEARIZABLE_CUTS, &sometimes);
+}
+
+#[test]
+#[ignore = "slow"]
+fn conditional_puts_succeed_with_a_degraded_replica_and_after_a_wrong_clock() {
+    let sometimes = [Symptom::SlowLink.text(), Symptom::SyncsHang.text()];
+    first_seeds_hold(32, &Profile::LINEARIZABLE_DEGRADED, &sometimes);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod combinations;
 mod contenders;
 pub(super) mod crdt;
 mod creations;
+mod degraded;
 pub(super) mod expiring;
 pub(super) mod flood;
 pub(super) mod lifecycle;
@@ -133,8 +134,16 @@ pub(super) fn draw(
             boxed(linearizable::Linearizable::new(seed)),
         ];
     }
+    if profile.degraded {
+        return vec![boxed(degraded::Degraded::new(seed, first_layout))];
+    }
     if profile.linearizable {
-        return vec![boxed(linearizable::Linearizable::new(seed))];
+        let mut objects = linearizable::Linearizable::new(seed);
+        if profile.moves || seed.is_multiple_of(2) {
+            return vec![boxed(objects)];
+        }
+        let locks = linearizable::Locks::beside(seed, &mut objects);
+        return vec![boxed(objects), boxed(locks)];
     }
     if profile.home_moves {
         return vec![boxed(contenders::Contenders::new(seed))];

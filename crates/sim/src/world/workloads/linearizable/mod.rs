@@ -1,5 +1,5 @@
-//! Clients of linearizable buckets. The `linearizable` profiles have only this workload. In
-//! `lifecycle`, it runs beside others, and that profile's operator controls faults and layouts.
+//! Clients of linearizable buckets. The `linearizable` profiles have only this workload, and
+//! `locks`. In `lifecycle`, it runs beside others, and that profile controls faults and layouts.
 //!
 //! The faults begin once the buckets exist. A few clients then work on two objects. They send their
 //! requests in bursts, and each accident happens during a burst, so that it interrupts a round.
@@ -12,6 +12,7 @@
 //!   node succeeds within three seconds.
 
 mod checker;
+mod locks;
 mod moves;
 mod objects;
 mod proposals;
@@ -19,6 +20,7 @@ mod proposals;
 use quorate_protocol::Consistency;
 
 use self::checker::{Op, Status};
+pub(super) use self::locks::Locks;
 use self::moves::Moves;
 use self::objects::{Object, Purpose, bucket_of};
 use self::proposals::Proposals;
@@ -56,6 +58,9 @@ const GROUP_BY: &str = "/";
 
 /// Draws the cluster of a seed. Other profiles stay as they are.
 pub(in crate::world) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    if profile.degraded {
+        return degraded::draw_cluster(seed, profile);
+    }
     if !profile.linearizable || profile.moves {
         return profile.clone();
     }
