@@ -16,9 +16,10 @@ from threading import Barrier
 from types import ModuleType
 from typing import Any
 
+import httpx
 import pytest
 
-from quorate_client import Client, ConditionError, ProblemError
+from quorate_client import Client, ConditionError, ProblemError, QuorateError
 
 GUIDE = Path(__file__).parents[3] / "docs/using/an-order.md"
 BUCKETS = ["carts", "orders", "open", "stock", "taken"]
@@ -30,7 +31,6 @@ import itertools
 from quorate_client import Client
 import shop
 
-print("open", flush=True)
 with Client() as client:
     shop.finish_open_orders(client)
     for number in itertools.count():
@@ -38,6 +38,8 @@ with Client() as client:
         shop.add_to_cart(client, customer, "tea")
         shop.add_to_cart(client, customer, "milk", 2)
         shop.finish(client, shop.buy(client, customer))
+        if number == 0:
+            print("open", flush=True)
 """
 
 
@@ -109,3 +111,49 @@ def test_the_shop_can_be_killed_at_any_moment(url: str, shop: Any, tmp_path: Pat
             assert left + sold[item] == count, item
             taken = client.bucket("taken").range(f"{item}/")
             assert sum(entry.json() for entry in taken) == sold[item]
+
+
+@pytest.fixture
+def regions(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[list[str]]:
+    """The URLs of a new cluster with one node each in the regions `eu` and `us`."""
+    binary = pytestconfig.getoption("binary")
+    if not binary:
+        pytest.skip("it needs --binary")
+    options = "dev --nodes 2 --regions eu,us --http-port 0 --redis-port 0 -o json".split()
+    # Only simulated links can be cut.
+    options += ["--latency", "eu:us=1ms"]
+    env = {"XDG_STATE_HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    with subprocess.Popen([binary, *options], env=env, stdout=subprocess.PIPE, text=True) as dev:
+        try:
+            urls: list[str] = []
+            while len(urls) < 2:
+                assert dev.stdout and (line := dev.stdout.readline()), "the cluster did not start"
+                urls += re.findall(r'"url": *"([^"]+)"', line)
+            yield urls
+        finally:
+            dev.terminate()
+
+
+def test_the_last_item_is_sold_once_in_a_partition(shop: Any, regions: list[str]) -> None:
+    def cut_off(*names: str) -> None:
+        route = f"{regions[0]}/v1/cluster/experiment"
+        httpx.put(route, json={"cut_off": names}, timeout=30).raise_for_status()
+
+    with Client(regions[0], timeout=30) as eu, Client(regions[1], timeout=30) as us:
+        shop.set_up(eu)
+        eu.bucket("stock").counter("tea").add(1, w="all")
+        shop.add_to_cart(eu, "ada", "tea")
+        shop.add_to_cart(us, "bob", "tea")
+        first, second = shop.buy(eu, "ada"), shop.buy(us, "bob")
+
+        cut_off("us")
+        assert shop.finish(eu, first)
+        with Client(regions[1], timeout=3) as isolated:
+            # The later attempts come after the node has detected the partition.
+            for _ in range(3):
+                with pytest.raises(QuorateError):
+                    shop.finish(isolated, second)
+
+        cut_off()
+        assert us.bucket("stock").counter("tea").get() == 0
+        assert not shop.finish(us, second)
