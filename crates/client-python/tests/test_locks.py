@@ -96,10 +96,66 @@ def test_a_task_renews_the_lease(url: str, locks: Bucket, key: str) -> None:
 
 
 def test_a_forgotten_lock_is_taken_over_after_its_own_lease(locks: Bucket, key: str) -> None:
-    locks.lock(key, lease=3).acquire()
     began = time.monotonic()
+    locks.lock(key, lease=3).acquire()
     with locks.lock(key, lease=LEASE_S, timeout=WAIT_MAX_S):
         assert time.monotonic() - began >= 3
+
+
+def test_the_first_try_lock_after_a_dead_holder_succeeds(locks: Bucket, key: str) -> None:
+    locks.lock(key, lease=LEASE_S).acquire()
+    time.sleep(LEASE_S + 0.5)  # No client may observe the lock during the lease.
+    with locks.lock(key, timeout=0):
+        pass
+
+
+def wait_for_queue(locks: Bucket, key: str, names: str) -> None:
+    """Waits for these waiters, whose names have one letter."""
+    deadline = time.monotonic() + WAIT_MAX_S
+    while [waiter["name"] for waiter in locks.get_json(key)["waiters"]] != list(names):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_waiters_are_served_in_arrival_order(
+    url: str, locks: Bucket, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Long polls must not use up the client's request slots.
+    monkeypatch.setattr("quorate_client._sync.REQUESTS_MAX", 1)
+    names, served = "abcde", []
+
+    def wait(client: Client, name: str) -> None:
+        with client.bucket("locks").lock(key, name=name, timeout=WAIT_MAX_S):
+            served.append(name)
+
+    with Client(url) as client, ThreadPoolExecutor(len(names)) as pool, locks.lock(key):
+        for count, name in enumerate(names, 1):
+            pool.submit(wait, client, name)
+            wait_for_queue(locks, key, names[:count])
+    assert served == list(names)
+
+
+def test_a_timeout_names_the_holder_and_leaves_the_queue(url: str, locks: Bucket, key: str) -> None:
+    sent: list[httpx.Request] = []
+    with Client(url, url, event_hooks={"request": [sent.append]}) as client, locks.lock(key):
+        with pytest.raises(LockedError, match=rf"held by .+ \(pid {os.getpid()}\)"):
+            client.bucket("locks").lock(key, timeout=1).acquire()
+        assert locks.get_json(key)["waiters"] == []
+    assert len(sent) <= 3, "the waiter polls"
+
+
+def test_a_cancellation_leaves_the_queue(url: str, locks: Bucket, key: str) -> None:
+    async def cancel() -> None:
+        async with AsyncClient(url) as client:
+            waiter = asyncio.create_task(client.bucket("locks").lock(key, name="a").acquire())
+            await asyncio.to_thread(wait_for_queue, locks, key, "a")
+            waiter.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiter
+
+    with locks.lock(key):
+        asyncio.run(cancel())
+        assert locks.get_json(key)["waiters"] == []
 
 
 def test_a_holder_whose_renewal_hangs_learns_of_the_loss(url: str, locks: Bucket, key: str) -> None:
@@ -138,7 +194,7 @@ def test_unknown_outcomes_are_resolved(url: str, locks: Bucket, key: str) -> Non
         # The client must not wait for the lease of its own first attempt.
         with client.bucket("locks").lock(key, lease=3_600, timeout=WAIT_MAX_S):
             pass
-    assert writes == ["PUT", "PUT", "DELETE"]
+    assert writes == ["POST", "POST", "DELETE", "DELETE"]
     assert not locks.get(key)
 
 

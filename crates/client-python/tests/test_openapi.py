@@ -38,6 +38,8 @@ def use_every_method(client: Client, key: str) -> None:
     bucket.counter(key).delete(if_present=True, **WRITE)
     client.batch([{"op": "delete", "bucket": "client-test", "key": key}], **WRITE)
     client.bucket("client-test-dropped").ensure(w="all")
+    with client.bucket("locks").ensure(consistency="linearizable").lock(key):
+        pass
     client.buckets()
     client.bucket("client-test-dropped").drop()
 
@@ -59,7 +61,7 @@ def test_the_client_sends_only_what_the_document_describes(url: str, key: str) -
         # The introduction of the document describes this header, because all requests take it.
         special.remove("quorate-request-id")
         assert special <= {name.lower() for name in known["header"]}, request
-    assert len(used) == 13
+    assert len(used) == 15
 
 
 def test_documents_have_the_members_of_their_schemas(url: str) -> None:

@@ -18,6 +18,7 @@
 //! | `POST /v1/buckets/B/crdt/K` | applies an operation: 204, 200 with `return_body=true`; 412 if a condition fails, or if a counter would fall below `min` |
 //! | `DELETE /v1/buckets/B/crdt/K` | 204; 412 if a condition fails |
 //! | `PUT /v1/buckets/B/ttl/K` | changes when a value of any kind expires: 204, 404 |
+//! | `POST`, `PUT`, `DELETE /v1/buckets/B/locks/K` | acquires, renews, releases: 204, 409, 423 |
 //! | `POST /v1/batch` | 200 with one result for each operation |
 //! | `GET`, `HEAD /v1/buckets/B/keys` | 200 with a page of keys, or a stream of lines |
 //! | `GET` of a key or of keys, with `Accept: text/event-stream` | 200 with the present values, and then each change |

@@ -486,15 +486,21 @@ class AsyncBucket:
         return AsyncWatch(self._client._sender, request, dict)
 
     def lock(
-        self, key: str, *, lease: Timeout = LEASE_DEFAULT_S, timeout: Timeout | None = None
+        self,
+        key: str,
+        *,
+        lease: Timeout = LEASE_DEFAULT_S,
+        timeout: Timeout | None = None,
+        name: str | None = None,
     ) -> AsyncLock:
         """A lock in a linearizable bucket. This sends no request: `async with` acquires the lock.
 
         - `lease` is how long others wait if this holder fails: from 1 second to 1 day.
-        - `timeout` is how long to wait for the lock. 0 means one attempt, and `None` no limit. Only
-          a client that waits for a whole lease takes the lock over from a failed holder.
+        - `timeout` is how long to wait for the lock. 0 means one attempt, and `None` no limit.
+        - `name` is what others see in `LockedError`. The default is the host and the process id.
         """
-        return AsyncLock(self, key, lease, timeout)
+        self._client._refuse_session("locks", "lock without the session")
+        return AsyncLock(self, key, lease, timeout, name)
 
     async def show(self, key: str, **options: Unpack[GetOptions]) -> Shown | None:
         """Reads a counter, set or map with its context. `None` if the key is absent."""

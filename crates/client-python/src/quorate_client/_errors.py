@@ -73,6 +73,11 @@ class LockedError(QuorateError):
 
     is_retryable = True
 
+    def __init__(self, key: str, holder: str) -> None:
+        super().__init__(f"the lock '{key}' is held by {holder}")
+        self.holder = holder
+        """The holder's name: by default, its host and process id."""
+
 
 class LockLostError(QuorateError):
     """The lease of a lock has ended, so another client may hold the lock."""

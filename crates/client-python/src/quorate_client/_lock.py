@@ -1,26 +1,28 @@
 """Locks with leases and fencing tokens, on a key of a linearizable bucket.
 
-The value is `{"holder":"ID","lease_ms":15000}`, as in the Rust client. Each write of a lock is a
-compare-and-set on what a read has just returned. So the next read resolves an unknown outcome, and
-a late write cannot replace the value of another holder.
-
-No clocks are compared. The holder counts its lease from before its last confirmed write. A waiter
-counts the same lease from after it has first read that write, or a later one.
+The key's owner decides who holds the lock. The client repeats its request until it is granted, and
+then renews its lease. It counts the lease from before it sent the last confirmed request, so the
+lease always ends here first.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
 import random
 import secrets
+import socket
 import threading
 import time
 import weakref
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from ._errors import ConditionError, LockedError, LockLostError, NoAnswerError, QuorateError
-from ._requests import PutOptions, Timeout, seconds
+import httpx
+
+from ._errors import LockedError, LockLostError, NoAnswerError, ProblemError, QuorateError
+from ._requests import Timeout, duration, seconds
 
 if TYPE_CHECKING:
     from ._async import AsyncBucket
@@ -32,12 +34,13 @@ LEASE_MAX_S = 86_400.0
 USABLE = 0.9
 # The holder renews its lease when this part of it remains, which is after a quarter.
 RENEW_BELOW = USABLE - 0.25
-# The key expires this long after its lease. Expiry depends on the clocks of the nodes, so it only
-# cleans up.
-CLEANUP_AFTER_S = 3_600.0
+# A node ends a long poll after this time, or after a third of the lease.
+WAIT_MAX_S = 5.0
+# The problems for a bucket or key that cannot store a lock.
+NOT_A_LOCK = ("conflict", "impossible", "not-found")
 # How often the holder reads its clocks. Timers do not count the time of a system suspend.
 CLOCK_INTERVAL_S = 0.1
-# The mean pause between two attempts.
+# The mean pause after a failed request.
 PAUSE_S = 0.1
 # How long a release is retried.
 RELEASE_TIMEOUT_S = 5.0
@@ -63,7 +66,7 @@ class Lease:
 
     def __init__(self, usable_s: float, asked: Moment) -> None:
         self._usable_s = usable_s
-        # When the last confirmed write was sent. `None` once the lease has ended.
+        # When the last confirmed request was sent. `None` once the lease has ended.
         self._start: Moment | None = asked
         self._mutex = threading.RLock()
 
@@ -85,86 +88,64 @@ class Lease:
             self._start = None
 
 
-class Current(NamedTuple):
-    """The value that a read has returned."""
-
-    holder: str
-    lease_s: float
-    dot: str
-
-
 class Claim:
     """The requests of one acquisition of a lock."""
 
-    def __init__(self, bucket: AsyncBucket, key: str, lease_s: float) -> None:
+    def __init__(self, bucket: AsyncBucket, key: str, lease_s: float, name: str | None) -> None:
         self._bucket = bucket
         self._key = key
         self._lease_s = lease_s
         self._transport = bucket._client._sender.transport
         # Short enough that a renewal gets another attempt if a node hangs.
         self._request_timeout_s = min(max(lease_s / 4, 1.0), 5.0)
-        # The holder id of each attempt begins with this. The ids differ, so that the holder cannot
-        # take the late write of an earlier attempt for its own lease.
         self._id = secrets.token_hex(16)
-        self._attempts = 0
-        self._is_bucket_checked = False
-        # The dot of another holder's value, and when a read first returned it.
-        self._seen_dot: str | None = None
-        self._seen_since = 0.0
-
-    @property
-    def _holder(self) -> str:
-        return f"{self._id}-{self._attempts}"
+        self._name = f"{socket.gethostname():.64} (pid {os.getpid()})" if name is None else name
 
     async def acquire(self, timeout_s: float) -> tuple[int, Lease]:
-        """Returns the fencing token and the lease."""
+        """Returns the fencing token and the lease. Leaves the queue on failure or cancellation."""
+        try:
+            return await self._acquire(timeout_s)
+        except (QuorateError, asyncio.CancelledError, KeyboardInterrupt, SystemExit) as error:
+            if timeout_s or not isinstance(error, QuorateError) or error.may_have_happened:
+                # If this fails, other clients wait for one lease.
+                with suppress(QuorateError):
+                    await self._send("DELETE")
+            raise
+
+    async def _acquire(self, timeout_s: float) -> tuple[int, Lease]:
         deadline = time.monotonic() + timeout_s
         while True:
+            left_s = max(deadline - time.monotonic(), 0.001) if timeout_s else 0.0
             try:
-                return await self._try_acquire()
+                return await self._try_acquire(min(left_s, self._lease_s / 3, WAIT_MAX_S))
             except QuorateError as error:
                 if not error.is_retryable or time.monotonic() >= deadline:
                     raise
-            await self._pause()
+                if not isinstance(error, LockedError):
+                    await self._pause()
 
-    async def _try_acquire(self) -> tuple[int, Lease]:
-        is_first = not self._is_bucket_checked
-        if is_first:
-            await self._check_bucket()
-            self._is_bucket_checked = True
-        locked = LockedError(f"the lock '{self._key}' is held by another client")
-        current = await self._read()
-        if current and not self._may_replace(current):
-            raise locked
-        # The bucket may have been dropped during the wait. A write would create an eventual one.
-        if not is_first:
-            await self._check_bucket()
-        self._attempts += 1
+    async def _try_acquire(self, wait_s: float) -> tuple[int, Lease]:
+        params = {"name": self._name, "lease": duration(self._lease_s), "wait": duration(wait_s)}
+        asked = Moment()
         try:
-            token, asked = await self._write(current.dot if current else None)
-        except ConditionError as error:
-            raise locked from error
-        # After a late answer, too little of the lease remains for the first renewal.
+            response = await self._send("POST", wait_s, **params)
+        except ProblemError as error:
+            if error.kind == "locked":
+                raise LockedError(self._key, error.document["holder"]) from None
+            if error.kind in (*NOT_A_LOCK, "malformed"):
+                raise ValueError(error.document["detail"]) from error
+            raise
+        # After a late response, too little of the lease remains for the first renewal.
         if asked.elapsed_s() >= self._lease_s / 2:
-            raise NoAnswerError("no answer within half of the lease", may_have_happened=True)
-        return token, Lease(USABLE * self._lease_s, asked)
-
-    def _may_replace(self, current: Current) -> bool:
-        """Whether the value is unchanged for its holder's lease, or is from an earlier attempt.
-
-        Such an attempt has returned no fencing token, so the waiter has to write again.
-        """
-        if current.dot != self._seen_dot:
-            self._seen_dot, self._seen_since = current.dot, time.monotonic()
-        has_expired = time.monotonic() - self._seen_since >= current.lease_s
-        return has_expired or current.holder.startswith(self._id)
+            raise NoAnswerError("no response within half of the lease", may_have_happened=True)
+        return int(response.headers["Quorate-Fencing-Token"]), Lease(USABLE * self._lease_s, asked)
 
     async def keep_renewing(self, lease: Lease) -> None:
         """Returns when the lease has ended."""
         while await self.wait(lease, RENEW_BELOW * self._lease_s):
             try:
-                if dot := await self._own_dot():
-                    _, asked = await self._write(dot)
+                asked = Moment()
+                if await self._send_as_holder("PUT"):
                     lease.extend(asked)
                 else:
                     lease.end()
@@ -179,71 +160,35 @@ class Claim:
 
     async def release(self) -> None:
         deadline = time.monotonic() + RELEASE_TIMEOUT_S
-        may_have_deleted = False
+        may_have_released = False
         while True:
             try:
-                if dot := await self._own_dot():
-                    timeout_s = self._request_timeout_s
-                    await self._bucket.delete(self._key, if_match=dot, timeout=timeout_s)
-                elif not may_have_deleted:
-                    raise self._lost("its key no longer names this holder")
-                return
+                if await self._send_as_holder("DELETE") or may_have_released:
+                    return
+                raise LockLostError(f"the lock '{self._key}' was lost before its release")
             except QuorateError as error:
-                may_have_deleted |= error.may_have_happened
-                # A renewal that is still in flight can make the condition fail.
-                may_succeed = error.is_retryable or isinstance(error, ConditionError)
-                if not may_succeed or time.monotonic() >= deadline:
+                may_have_released |= error.may_have_happened
+                if not error.is_retryable or time.monotonic() >= deadline:
                     raise
             await self._pause()
 
-    async def _read(self) -> Current | None:
-        value = (await self._bucket.get(self._key, timeout=self._request_timeout_s)).one()
-        if value is None:
-            return None
+    async def _send_as_holder(self, method: str) -> bool:
+        """Sends a renewal or a release. Returns whether the lock still had this client."""
         try:
-            record = value.json()
-            return Current(str(record["holder"]), record["lease_ms"] / 1000, value.dot)
-        except (KeyError, TypeError, ValueError) as error:
-            raise ValueError(f"the key '{self._key}' is not a lock") from error
+            await self._send(method)
+        except ProblemError as error:
+            if error.kind in (*NOT_A_LOCK, "lock-not-held"):
+                return False
+            raise
+        return True
 
-    async def _own_dot(self) -> str | None:
-        """The dot of the value, if that names this holder."""
-        try:
-            current = await self._read()
-        except ValueError:
-            return None
-        return current.dot if current and current.holder == self._holder else None
-
-    async def _write(self, dot: str | None) -> tuple[int, Moment]:
-        """Replaces the value with this dot. Returns the token, and when the write was sent."""
-        record = {"holder": self._holder, "lease_ms": round(self._lease_s * 1000)}
-        options: PutOptions = {"if_match": dot} if dot else {"if_absent": True}
-        options["ttl"] = self._lease_s + CLEANUP_AFTER_S
-        options["timeout"] = self._request_timeout_s
-        asked = Moment()
-        token = (await self._bucket.put_json(self._key, record, **options)).fencing_token
-        if token is None:
-            error = self._lost(
-                "its bucket is no longer linearizable; the value of the lock was stored there"
-            )
-            error.may_have_happened = True
-            raise error
-        return token, asked
+    async def _send(self, method: str, wait_s: float = 0.0, **params: str) -> httpx.Response:
+        options = {"id": self._id, "timeout": self._request_timeout_s, **params}
+        return await self._bucket._send(method, "locks", self._key, options, wait_s=wait_s)
 
     async def _pause(self) -> None:
-        """The jitter keeps waiters from polling in step."""
+        """The jitter keeps clients from retrying in step."""
         await self._transport.sleep(PAUSE_S * random.uniform(0.5, 1.5))
-
-    def _lost(self, reason: str) -> LockLostError:
-        return LockLostError(f"the lock '{self._key}' was lost, because {reason}")
-
-    async def _check_bucket(self) -> None:
-        if (await self._bucket.properties()).get("consistency") == "linearizable":
-            return
-        raise ValueError(
-            f"locks need a linearizable bucket, and '{self._bucket.name}' is not one: create one "
-            'with ensure(consistency="linearizable")'
-        )
 
 
 class Holding(NamedTuple):
@@ -264,10 +209,16 @@ class AsyncLock:
     """
 
     def __init__(
-        self, bucket: AsyncBucket, key: str, lease: Timeout, timeout: Timeout | None
+        self,
+        bucket: AsyncBucket,
+        key: str,
+        lease: Timeout,
+        timeout: Timeout | None,
+        name: str | None,
     ) -> None:
         self._bucket = bucket
         self._key = key
+        self._name = name
         self._lease_s = seconds(lease)
         if not LEASE_MIN_S <= self._lease_s <= LEASE_MAX_S:
             raise ValueError("a lease must be from 1 second to 1 day")
@@ -275,15 +226,15 @@ class AsyncLock:
         self._holding: Holding | None = None
 
     async def acquire(self) -> None:
-        """Waits for the lock. Waiters poll, and get the lock in no particular order.
+        """Waits for the lock. Waiters get it in arrival order.
 
         After the timeout, this raises `LockedError`, or the error of the last attempt if that has
-        failed. Its write may still take effect, and other clients then wait for one lease. Raises
-        `ValueError` if the bucket is not linearizable, or if the key has another kind of value.
+        failed. A timeout or cancellation leaves the queue. Raises `ValueError` if the name is
+        invalid, the bucket is not linearizable, or the key has another kind of value.
         """
         if self._holding:
             raise RuntimeError(f"the lock '{self._key}' is acquired already: release it first")
-        claim = Claim(self._bucket, self._key, self._lease_s)
+        claim = Claim(self._bucket, self._key, self._lease_s, self._name)
         token, lease = await claim.acquire(self._timeout_s)
         renewal = self._bucket._client._sender.transport.spawn(claim.keep_renewing(lease))
         self._holding = Holding(claim, token, lease, renewal)

@@ -163,6 +163,8 @@ class Request:
     """Whether the route has the parameter `timeout`."""
     reads_only: bool = False
     """Whether it is a batch of gets."""
+    wait_s: float = 0.0
+    """For a long poll: how long the node may wait, in addition to the timeout."""
     seen: SeenKey | None = None
     """What the session has seen of the key, if the request belongs to a session."""
 

@@ -81,6 +81,9 @@ class Sender:
         refusal is raised at once.
         """
         pool = self.transport.pool()
+        # Lock waiters must not fill the pool, which would block the holder's renewals.
+        if request.wait_s:
+            return await self._send(pool, request)
         async with pool.places:
             return await self._send(pool, request)
 
@@ -99,7 +102,8 @@ class Sender:
             attempts += 1
             # The pause before a retry may end after the deadline.
             left_s = max(deadline - time.monotonic(), 0.001)
-            limits = httpx.Timeout(left_s + SLACK_S, connect=min(left_s, CONNECT_TIMEOUT_S))
+            limit_s = left_s + request.wait_s + SLACK_S
+            limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
             if len(self._urls) > 1 and self._retries_left >= 1 and patience_s < left_s:
                 limits.connect = patience_s
                 if request.is_repeatable:
@@ -159,9 +163,10 @@ class Sender:
         except (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError) as failure:
             is_unknown = request.is_write and not isinstance(failure, NOT_SENT)
             raise no_answer(url, is_unknown, str(failure) or type(failure).__name__) from failure
-        took_s = time.monotonic() - began
-        usual_s = self._usual_s.get(request.kind, took_s)
-        self._usual_s[request.kind] = usual_s + USUAL_WEIGHT * (took_s - usual_s)
+        if not request.wait_s:
+            took_s = time.monotonic() - began
+            usual_s = self._usual_s.get(request.kind, took_s)
+            self._usual_s[request.kind] = usual_s + USUAL_WEIGHT * (took_s - usual_s)
         # Only a node sends this header, and a proxy may remove it.
         if answer.headers.get("Quorate-Request-Id", request_id) != request_id:
             await pool.close()

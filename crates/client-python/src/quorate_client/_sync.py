@@ -241,10 +241,15 @@ class Bucket:
         return Watch(self._inner.watch_prefix(prefix))
 
     def lock(
-        self, key: str, *, lease: Timeout = LEASE_DEFAULT_S, timeout: Timeout | None = None
+        self,
+        key: str,
+        *,
+        lease: Timeout = LEASE_DEFAULT_S,
+        timeout: Timeout | None = None,
+        name: str | None = None,
     ) -> Lock:
         """A lock in a linearizable bucket, which `with` acquires. See `AsyncBucket.lock`."""
-        return Lock(self._inner.lock(key, lease=lease, timeout=timeout))
+        return Lock(self._inner.lock(key, lease=lease, timeout=timeout, name=name))
 
     def counter(self, key: str) -> Counter:
         """A counter, in a bucket of kind `counter`."""

@@ -21,7 +21,9 @@ use super::request::request_id::{self, REQUEST_ID};
 use super::response::answers::{self, JSON};
 use super::response::compression;
 use super::routes::table::Route;
-use super::routes::{batch, buckets, cluster, experiment, keys, listing, openapi, repair, watch};
+use super::routes::{
+    batch, buckets, cluster, experiment, keys, listing, locks, openapi, repair, watch,
+};
 use crate::shared::access::{AccessRules, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
@@ -149,7 +151,7 @@ async fn serve(
 }
 
 async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Response, Problem> {
-    let (route, _begun) = match admit(gateway, parts, &mut body).await {
+    let (route, begun) = match admit(gateway, parts, &mut body).await {
         Ok(admitted) => admitted,
         Err(problem) => {
             discard(&parts.headers, body);
@@ -161,6 +163,11 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Resp
     match route {
         Route::Key(operation, path) => keys::on_key(gateway, parts, operation, path, body).await,
         Route::WatchKey(path) => Box::pin(watch::on_key(gateway, parts, path)).await,
+        Route::Lock(operation, path) => {
+            // A waiter must not count as running. Each backend call counts separately.
+            drop(begun);
+            Box::pin(locks::on_lock(gateway, parts, operation, path)).await
+        }
         Route::List(bucket) => listing::on_keys(gateway, parts, bucket).await,
         Route::WatchPrefix(bucket) => Box::pin(watch::on_keys(gateway, parts, bucket)).await,
         Route::Batch => batch::respond(gateway, parts, body).await,
@@ -194,7 +201,10 @@ async fn admit<'a>(
 ) -> Result<(Route<'a>, Option<Begun>), Problem> {
     let route = Route::of(parts)?;
     let mut begun = None;
-    if matches!(route, Route::Key(..) | Route::List(_) | Route::Batch) {
+    if matches!(
+        route,
+        Route::Key(..) | Route::Lock(..) | Route::List(_) | Route::Batch
+    ) {
         let admitted = gateway.backend.begin_or_shed().await;
         begun = Some(admitted.ok_or(Refusal::Overloaded)?);
     }

@@ -43,6 +43,14 @@ pub(crate) struct Gateway {
 #[derive(Clone)]
 pub(crate) struct Closing(pub(crate) tokio::sync::watch::Receiver<bool>);
 
+impl Closing {
+    /// Waits until the frontend closes. Returns `None` if the request has no frontend.
+    pub(crate) async fn wait(closing: Option<Closing>) -> Option<()> {
+        let Closing(mut receiver) = closing?;
+        receiver.wait_for(|closes| *closes).await.ok().map(drop)
+    }
+}
+
 /// Marks a response with values. The client was charged when they were read, so the response is not
 /// charged again.
 #[derive(Clone, Copy)]

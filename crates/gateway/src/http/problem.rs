@@ -80,6 +80,8 @@ kinds! {
     BadProperties: BAD_REQUEST, "bad-properties", "Bad properties";
     ConditionFailed: PRECONDITION_FAILED, "condition-failed", "The condition does not hold";
     Conflict: CONFLICT, "conflict", "Conflict";
+    Locked: LOCKED, "locked", "Another client holds the lock";
+    LockNotHeld: CONFLICT, "lock-not-held", "Lock not held";
     NotFound: NOT_FOUND, "not-found", "Not found";
     BucketChanged: SERVICE_UNAVAILABLE, "bucket-changed", "The bucket has just changed", retry 1;
     DiskFull: INSUFFICIENT_STORAGE, "disk-full", "The disk is nearly full", retry 30;
@@ -303,7 +305,8 @@ impl Problem {
         Problem::quorum_timeout(timeout, advice)
     }
 
-    fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
+    /// The problem for a missed quorum. `if_unknown` is the advice after an unknown outcome.
+    pub(crate) fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
         let advice = if timeout.may_have_written {
             if_unknown
         } else {

@@ -216,6 +216,9 @@ fn needs(method: &str, template: &str) -> Vec<Vec<Input>> {
         ("put", "/v1/buckets/{bucket}/ttl/{key}") => {
             vec![inputs_of(Place::Query, &json!({"ttl": "1h"}))]
         }
+        (_, "/v1/buckets/{bucket}/locks/{key}") => {
+            vec![inputs_of(Place::Query, &json!({"id": "a"}))]
+        }
         ("delete", "/v1/buckets/{bucket}") => {
             vec![inputs_of(Place::Query, &json!({"confirm": "b"}))]
         }
@@ -283,8 +286,8 @@ impl Case {
                 texts(Place::Operation).join(",")
             ));
         }
-        let has_body =
-            !members.is_empty() || (self.method == "PUT" && !self.path.contains("/ttl/"));
+        let is_bodyless = self.path.contains("/ttl/") || self.path.contains("/locks/");
+        let has_body = !members.is_empty() || (self.method == "PUT" && !is_bodyless);
         let body = has_body.then(|| format!("{{{}}}", members.join(",")));
         request.body(body.unwrap_or_default().into()).unwrap()
     }

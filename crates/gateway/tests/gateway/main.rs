@@ -12,6 +12,7 @@ mod crdt;
 mod inputs;
 mod linearizable;
 mod listing;
+mod locks;
 mod openapi;
 mod redis;
 mod redis_info;

@@ -81,7 +81,10 @@ impl Header {
             Header::IfModifiedSince | Header::IfUnmodifiedSince => {
                 (NotYet, "Values have no dates: use 'if-match' with an ETag")
             }
-            Header::Session => (NotYet, "Listings, batches and watches have no sessions"),
+            Header::Session => (
+                NotYet,
+                "Listings, batches, locks and watches have no sessions",
+            ),
             Header::Context => (
                 Malformed,
                 "Puts and deletes take it. A change of a set or map, and an operation in a batch, \

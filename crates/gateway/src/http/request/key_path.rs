@@ -16,6 +16,8 @@ pub(crate) enum KeyRoute {
     Crdt,
     /// `/v1/buckets/B/ttl/K`, for the time to live of any value.
     Ttl,
+    /// `/v1/buckets/B/locks/K`, for locks.
+    Locks,
 }
 
 /// A path on one of these routes, with its parts not decoded yet.
@@ -43,6 +45,7 @@ impl<'a> KeyPath<'a> {
             "keys" => KeyRoute::Keys,
             "crdt" => KeyRoute::Crdt,
             "ttl" => KeyRoute::Ttl,
+            "locks" => KeyRoute::Locks,
             _ => return None,
         };
         Some(KeyPath { route, bucket, key })

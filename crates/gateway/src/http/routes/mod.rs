@@ -7,6 +7,7 @@ pub(crate) mod console;
 pub(crate) mod experiment;
 pub(crate) mod keys;
 pub(crate) mod listing;
+pub(crate) mod locks;
 pub(crate) mod openapi;
 pub(crate) mod repair;
 pub(crate) mod table;

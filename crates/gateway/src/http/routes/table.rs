@@ -16,6 +16,7 @@ use crate::http::request::params::Operation;
 pub(crate) enum Route<'a> {
     Key(Operation, KeyPath<'a>),
     WatchKey(KeyPath<'a>),
+    Lock(Operation, KeyPath<'a>),
     List(&'a str),
     WatchPrefix(&'a str),
     Batch,
@@ -58,6 +59,10 @@ impl<'a> Route<'a> {
             return match (path.route, method) {
                 (KeyRoute::Ttl, &Method::PUT) => Ok(Route::Key(Operation::Expire, path)),
                 (KeyRoute::Ttl, _) => allow("PUT"),
+                (KeyRoute::Locks, &Method::POST) => Ok(Route::Lock(Operation::Acquire, path)),
+                (KeyRoute::Locks, &Method::PUT) => Ok(Route::Lock(Operation::Renew, path)),
+                (KeyRoute::Locks, &Method::DELETE) => Ok(Route::Lock(Operation::Release, path)),
+                (KeyRoute::Locks, _) => allow("POST, PUT, DELETE"),
                 _ if is_watch => Ok(Route::WatchKey(path)),
                 _ if is_get => Ok(Route::Key(Operation::Get, path)),
                 (_, &Method::DELETE) => Ok(Route::Key(Operation::Delete, path)),
@@ -131,7 +136,7 @@ impl<'a> Route<'a> {
                 .body(),
             Route::Key(..) => none.query().headers(&[Session]),
             Route::WatchKey(_) | Route::WatchPrefix(_) => none.query().headers(&[LastEventId]),
-            Route::List(_) | Route::DropBucket(_) | Route::Repair => none.query(),
+            Route::Lock(..) | Route::List(_) | Route::DropBucket(_) | Route::Repair => none.query(),
             Route::Batch => none.query().body(),
             Route::PutBucket(_) => none.headers(&[IfMatch, IfNoneMatch]).body(),
             Route::PutExperiment => none.body(),

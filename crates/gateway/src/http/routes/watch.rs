@@ -235,16 +235,7 @@ struct Events {
 impl Events {
     /// Waits for the next part of the response. `None` if the frontend closes.
     async fn next_chunk(&mut self) -> Option<Result<Vec<Bytes>, Problem>> {
-        let mut closing = self.closing.clone();
-        let closes = async {
-            closing
-                .as_mut()?
-                .0
-                .wait_for(|closes| *closes)
-                .await
-                .ok()
-                .map(drop)
-        };
+        let closes = Closing::wait(self.closing.clone());
         tokio::select! {
             biased;
             Some(()) = closes => None,

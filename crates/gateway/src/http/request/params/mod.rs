@@ -12,7 +12,7 @@ use thiserror::Error;
 use super::cursor;
 use super::percent::{self, PercentError};
 use crate::http::problem::{Problem, ProblemKind};
-use Operation::{Batch, Change, Delete, Expire, Get, List, Put};
+use Operation::{Acquire, Batch, Change, Delete, Expire, Get, List, Put, Release, Renew};
 
 /// What a request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +31,12 @@ pub(crate) enum Operation {
     Expire,
     /// `POST` of several operations.
     Batch,
+    /// `POST` of a lock.
+    Acquire,
+    /// `PUT` of a lock.
+    Renew,
+    /// `DELETE` of a lock.
+    Release,
 }
 
 impl Operation {
@@ -43,6 +49,9 @@ impl Operation {
             Change => "POST",
             Expire => "PUT of a ttl",
             Batch => "POST of a batch",
+            Acquire => "POST of a lock",
+            Renew => "PUT of a lock",
+            Release => "DELETE of a lock",
         }
     }
 }
@@ -76,6 +85,14 @@ pub(crate) struct Params {
     pub(crate) limit: Option<u64>,
     /// The size of the values at which a page of a listing ends, in bytes. 0 means the default.
     pub(crate) max_bytes: u32,
+    /// Identifies one acquisition of a lock.
+    pub(crate) lock_id: Option<String>,
+    /// The name that other clients of the lock see.
+    pub(crate) lock_name: Option<String>,
+    /// The lease of a lock. Its range is not validated yet.
+    pub(crate) lease_ms: Option<u32>,
+    /// The maximum wait for a lock. 0 is a try-lock.
+    pub(crate) wait_ms: u32,
 }
 
 struct Parameter {
@@ -113,7 +130,10 @@ macro_rules! parameters {
 /// The parameters that the handlers of drops and repairs read by themselves.
 const OTHER_NAMES: [&str; 2] = ["confirm", "partition"];
 
-const ANY: &[Operation] = &[Get, Put, Delete, List, Change, Expire, Batch];
+const ANY: &[Operation] = &[
+    Get, Put, Delete, List, Change, Expire, Batch, Acquire, Renew, Release,
+];
+const WITH_QUORUMS: &[Operation] = &[Get, Put, Delete, List, Change, Expire, Batch];
 const ON_KEYS: &[Operation] = &[Get, Put, Delete, Change, Expire, Batch];
 const WRITING: &[Operation] = &[Put, Delete, Change, Expire, Batch];
 
@@ -124,13 +144,13 @@ parameters! {
     |params, given|
     // The minimum of `r` and `w` is 1, because a request without any replica has no meaningful
     // result.
-    R, "r", ANY => params.options.r = Some(given.quorum(1)?);
+    R, "r", WITH_QUORUMS => params.options.r = Some(given.quorum(1)?);
     W, "w", WRITING => params.options.w = Some(given.quorum(1)?);
-    Pr, "pr", ANY => params.options.pr = Some(given.quorum(0)?);
+    Pr, "pr", WITH_QUORUMS => params.options.pr = Some(given.quorum(0)?);
     Pw, "pw", WRITING => params.options.pw = Some(given.quorum(0)?);
     Dw, "dw", WRITING => params.options.dw = Some(given.quorum(0)?);
     Timeout, "timeout", ANY => params.timeout_ms = given.timeout_ms()?;
-    Sloppy, "sloppy", ANY => params.options.sloppy = Some(given.boolean()?);
+    Sloppy, "sloppy", WITH_QUORUMS => params.options.sloppy = Some(given.boolean()?);
     ReturnBody, "return_body", &[Put, Change, Batch] =>
         params.options.return_body = given.boolean()?;
     Explain, "explain", ON_KEYS => params.options.explain = given.boolean()?;
@@ -149,6 +169,10 @@ parameters! {
     After, "after", &[List] => params.after = Some(given.cursor()?);
     Limit, "limit", &[List] => params.limit = Some(given.limit()?);
     MaxBytes, "max_bytes", &[List] => params.max_bytes = given.bytes()?;
+    LockId, "id", &[Acquire, Renew, Release] => params.lock_id = Some(given.value.to_owned());
+    Holder, "name", &[Acquire] => params.lock_name = Some(given.value.to_owned());
+    Lease, "lease", &[Acquire] => params.lease_ms = Some(given.duration_ms()?);
+    Wait, "wait", &[Acquire] => params.wait_ms = given.duration_ms()?;
 }
 
 /// Why a query is refused.
@@ -490,21 +514,25 @@ impl<'a> ParamValue<'a> {
         }
     }
 
-    /// Whole milliseconds, rounded up, because 0 would mean the default.
-    fn timeout_ms(self) -> Result<u32, ParamError> {
-        let Ok(timeout) = parse_duration(self.value) else {
+    /// Whole milliseconds, rounded up, because 0 has a special meaning. Saturates at 49 days.
+    fn duration_ms(self) -> Result<u32, ParamError> {
+        let Ok(duration) = parse_duration(self.value) else {
             return Err(self.malformed("a duration such as 250ms, 2s or 1h30m"));
         };
-        if timeout.is_zero() {
+        let ms = duration.as_nanos().div_ceil(1_000_000);
+        Ok(u32::try_from(ms).unwrap_or(u32::MAX))
+    }
+
+    fn timeout_ms(self) -> Result<u32, ParamError> {
+        let ms = self.duration_ms()?;
+        if ms == 0 {
             return Err(self.impossible("it must be greater than 0"));
         }
-        if timeout > TIMEOUT_MAX {
+        if u128::from(ms) > TIMEOUT_MAX.as_millis() {
             let longest = humantime::format_duration(TIMEOUT_MAX);
             return Err(self.impossible(format!("the longest is {longest}")));
         }
-        let ms = timeout.as_nanos().div_ceil(1_000_000);
-        // The value is at most TIMEOUT_MAX, which is a few hundred thousand milliseconds.
-        Ok(u32::try_from(ms).unwrap_or(u32::MAX))
+        Ok(ms)
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! The routing table is not that of axum, because keys may contain anything (`table`). So each
 //! operation is described by an empty function with `#[utoipa::path]`, in the file of its topic:
-//! [`keys`], [`batch`], [`typed`], [`buckets`], [`cluster`] or [`health`]. The function's name
-//! becomes the method's name in generated clients.
+//! [`keys`], [`batch`], [`typed`], [`locks`], [`buckets`], [`cluster`] or [`health`]. The
+//! function's name becomes the method's name in generated clients.
 //!
 //! After a change of the API, change the description too:
 //!
@@ -23,6 +23,7 @@ mod buckets;
 mod cluster;
 mod health;
 mod keys;
+mod locks;
 mod parameters;
 mod problems;
 mod reference;
@@ -110,6 +111,9 @@ Any node answers these requests.
         typed::get_typed_value,
         typed::change_typed_value,
         typed::delete_typed_value,
+        locks::acquire_lock,
+        locks::renew_lock,
+        locks::release_lock,
         buckets::list_buckets,
         buckets::get_bucket,
         buckets::put_bucket,
@@ -148,6 +152,7 @@ Any node answers these requests.
     tags(
         (name = "keys", description = "Keys and values"),
         (name = "typed", description = "Counters, sets and maps"),
+        (name = "locks", description = "Locks"),
         (name = "buckets", description = "Buckets"),
         (name = "cluster", description = "The cluster"),
         (name = "health", description = "Health, and this document"),

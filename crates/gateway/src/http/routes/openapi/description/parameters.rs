@@ -108,7 +108,7 @@ macro_rules! queries {
     )*};
 }
 
-queries!(Get Put Delete List Change Expire Batch);
+queries!(Get Put Delete List Change Expire Batch Acquire Renew Release);
 
 /// The parameters that the gateway accepts in the query of an operation.
 fn query(operation: Operation) -> Vec<Parameter> {
@@ -117,7 +117,10 @@ fn query(operation: Operation) -> Vec<Parameter> {
         ParameterBuilder::new()
             .name(text)
             .parameter_in(ParameterIn::Query)
-            .required(Required::False)
+            .required(match name {
+                Name::LockId => Required::True,
+                _ => Required::False,
+            })
             .description(Some(description))
             .schema(Some(schema))
             .build()
@@ -239,6 +242,25 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
         Name::After => (
             of_type(Type::String).into(),
             "List only keys after this one: the `next` of the previous page, or any key.",
+        ),
+        Name::LockId => (
+            text("^.{1,128}$"),
+            "A random id of up to 128 bytes. Use a new one for each acquisition, and keep it for \
+             retries, renewals and the release.",
+        ),
+        Name::Holder => (
+            text("^.{1,128}$"),
+            "The name that other clients see as `holder`, of up to 128 bytes. Default: the `id`.",
+        ),
+        Name::Lease => (
+            text(r"^([1-9][0-9]*|([1-9][0-9]*(ms|s|m|h|d))+)$"),
+            "How long the client keeps the lock without a renewal: `1s` to `1d`. Default `15s`.",
+        ),
+        Name::Wait => (
+            text(r"^([0-9]+|([0-9]+(ms|s|m|h|d))+)$"),
+            "The maximum wait in the queue. One request waits for at most `5s` and a third of the \
+             lease, and `timeout` applies to the attempts before and after. The default `0` is a \
+             try-lock, which does not join the queue.",
         ),
         Name::Limit => (
             of_type(Type::Integer).minimum(Some(1)).into(),

@@ -35,6 +35,8 @@ problems! {
     GetTypedValue: 404 412 504 507;
     ChangeTypedValue: 404 408 409 412 413 415 504 507;
     DeleteTypedValue: 404 412 504;
+    AcquireLock: 404 409 413 423 504 507;
+    UpdateLock: 404 409 504 507;
     ListBuckets: 504;
     GetBucket: 504;
     PutBucket: 404 408 409 412 413 415 504;
@@ -80,6 +82,9 @@ pub(super) struct ProblemDocument {
     /// The regions where replicas are missing.
     #[schema(required = false)]
     regions: Vec<RegionReplicas>,
+    /// The name of the lock's holder.
+    #[schema(required = false)]
+    holder: String,
     /// The query parameter that is wrong.
     #[schema(required = false)]
     parameter: String,

@@ -7,19 +7,21 @@ use serde_json::Value as Json;
 /// A type with more words is only called a string.
 const WORDS_MAX: usize = 8;
 
-/// The names and contents of the pages: one for the requests, and two for their documents.
+/// The names and contents of the pages: two for the requests, and two for their documents.
 pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
     let mut about_data = BTreeSet::new();
     let operations = object(&document["paths"]).flat_map(|(_, path)| object(path));
     for (_, operation) in operations.filter(|(_, operation)| operation["tags"][0] != "cluster") {
         collect_references(document, operation, &mut about_data);
     }
+    let (requests, locks) = requests(document);
     let mut pages = vec![
-        ("http.md", requests(document)),
+        ("http.md", requests),
         ("http-data.md", introduction("keys and buckets")),
         ("http-cluster.md", introduction("the cluster")),
+        ("http-locks.md", locks),
     ];
-    let mut links = Vec::new();
+    let mut links = vec![("http.md", "problems".to_owned())];
     for (name, schema) in object(&document["components"]["schemas"]) {
         let is_data = about_data.contains(format!("#/components/schemas/{name}").as_str());
         let (file, page) = &mut pages[if is_data { 1 } else { 2 }];
@@ -53,7 +55,11 @@ fn collect_references<'a>(document: &'a Json, value: &'a Json, found: &mut BTree
     }
 }
 
-fn requests(document: &Json) -> String {
+/// The main page, and the page about locks.
+fn requests(document: &Json) -> (String, String) {
+    let mut locks = "# HTTP requests for locks\n\n\
+        This page is generated. It is a part of the [HTTP reference](http.md).\n\n## Locks\n"
+        .to_owned();
     let mut page = format!(
         "# HTTP reference\n\n\
          This page is generated from the [OpenAPI document](openapi.json), which every node \
@@ -70,13 +76,19 @@ fn requests(document: &Json) -> String {
     let mut problems = BTreeMap::new();
     for tag in document["tags"].as_array().unwrap() {
         page += &format!("\n## {}\n", text(&tag["description"]));
+        let section = if tag["name"] == "locks" {
+            page += "\nSee [HTTP requests for locks](http-locks.md).\n";
+            &mut locks
+        } else {
+            &mut page
+        };
         for (path, operations) in object(&document["paths"]) {
             for method in ["get", "put", "post", "delete"] {
                 let operation = &operations[method];
                 if operation["tags"][0] == tag["name"] {
                     let summary = text(&operation["summary"]);
-                    page += &format!("\n### {summary}\n\n`{} {path}`\n", method.to_uppercase());
-                    page += &describe(document, operation, &mut problems);
+                    *section += &format!("\n### {summary}\n\n`{} {path}`\n", method.to_uppercase());
+                    *section += &describe(document, operation, &mut problems);
                 }
             }
         }
@@ -86,7 +98,7 @@ fn requests(document: &Json) -> String {
     for (status, problem) in problems {
         page += &row([status, &about(problem).replace(". `", ".<br>`")]);
     }
-    page
+    (page, locks)
 }
 
 fn describe_schema(document: &Json, schema: &Json) -> String {

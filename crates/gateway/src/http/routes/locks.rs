@@ -1,0 +1,99 @@
+//! Lock requests. The key's owner executes them, and the gateway adds a long poll for waiters.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use quorate_notify::Target as WatchTarget;
+use quorate_protocol::{
+    Action, Answer, KeyWrite, LOCK_LEASE_MS_DEFAULT, LockClient, LockOperation, LockOutcome,
+    Refusal, Request, Write,
+};
+use tokio::time::timeout;
+
+use crate::http::gateway::{Closing, Gateway};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::key_path::{KeyPath, Target};
+use crate::http::request::params::{self, Operation, Params};
+use crate::http::response::{answers, fencing};
+
+/// Acquires, renews or releases the lock in the path.
+pub(crate) async fn on_lock(
+    gateway: &Gateway,
+    parts: &Parts,
+    operation: Operation,
+    path: KeyPath<'_>,
+) -> Result<Response, Problem> {
+    let Target { bucket, key } = path.decode()?;
+    let params = params::parse(operation, parts.uri.query())?;
+    let Some(id) = &params.lock_id else {
+        let why = "The parameter 'id' is missing. Use a new random id for each acquisition.";
+        return Err(Problem::new(ProblemKind::BadParameter, why).with("parameter", "id"));
+    };
+    let action = Action::Lock(lock_operation(operation, id, &params)?);
+    let request = Request::Write(Write::one(KeyWrite::new(&bucket, &key, action)));
+    let (mut answer, _) = gateway.ask(parts, &params, request.clone()).await?;
+    // The client counts its lease from before this request, so the gateway waits only once: for at
+    // most a third of the lease.
+    if let Answer::Lock(LockOutcome::Busy(busy)) = &answer
+        && params.wait_ms > 0
+    {
+        gateway.backend.check_reads(&bucket)?;
+        let (mut watch, _account) = gateway.watch(&bucket, WatchTarget::Key(key.clone()));
+        let wait = Duration::from_millis(params.wait_ms.into());
+        tokio::select! {
+            _ = timeout(wait, watch.wait_for_lock(id, busy)) => {}
+            Some(()) = Closing::wait(parts.extensions.get().cloned()) => {}
+        }
+        answer = gateway.ask(parts, &params, request).await?.0;
+    }
+    respond(operation, &key, answer)
+}
+
+fn lock_operation(
+    operation: Operation,
+    id: &str,
+    params: &Params,
+) -> Result<LockOperation, Problem> {
+    let id = id.to_owned();
+    let operation = match operation {
+        Operation::Renew => LockOperation::Renew(id),
+        Operation::Release => LockOperation::Release(id),
+        _ => LockOperation::Acquire {
+            client: LockClient {
+                // All requests with one id need the same name. The client's address may change
+                // behind a load balancer.
+                name: params.lock_name.as_ref().unwrap_or(&id).clone(),
+                id,
+                lease_ms: params.lease_ms.unwrap_or(LOCK_LEASE_MS_DEFAULT),
+            },
+            waits: params.wait_ms > 0,
+        },
+    };
+    operation.validate().map_err(Refusal::Malformed)?;
+    Ok(operation)
+}
+
+fn respond(operation: Operation, key: &str, answer: Answer) -> Result<Response, Problem> {
+    let token = match answer {
+        Answer::Lock(LockOutcome::Acquired { token }) => Some(token),
+        Answer::Lock(LockOutcome::Done) => None,
+        Answer::Lock(LockOutcome::Busy(busy)) => {
+            let why = format!("The lock '{key}' is held by {}.", busy.holder);
+            return Err(Problem::new(ProblemKind::Locked, why).with("holder", busy.holder));
+        }
+        Answer::Lock(LockOutcome::NotHeld) => {
+            let why = format!("The lock '{key}' is not held by this id.");
+            return Err(Problem::new(ProblemKind::LockNotHeld, why));
+        }
+        Answer::QuorumTimeout(missed) => {
+            let advice = "It may still take effect. Repeat the request with the same id.";
+            return Err(Problem::quorum_timeout(missed, advice));
+        }
+        other => return Err(answers::failure(operation, other)),
+    };
+    let mut response = StatusCode::NO_CONTENT.into_response();
+    fencing::attach(&mut response, token);
+    Ok(response)
+}
