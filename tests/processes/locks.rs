@@ -32,11 +32,25 @@ fn hold(cluster: &Cluster, script: &str) -> Process {
     holder
 }
 
-/// Waits until the process whose id the holder has printed is gone, or is a zombie.
-fn await_end_of_child(holder: &Process) {
+/// Whether the process whose id the holder has printed exists, and is not a zombie.
+fn child_runs(holder: &Process) -> bool {
     let path = format!("/proc/{}/stat", holder.stdout().trim());
-    let runs = || std::fs::read_to_string(&path).is_ok_and(|stat| !stat.contains(") Z "));
-    assert!(wait_until(WAIT_MAX, || !runs()), "{}", holder.log());
+    std::fs::read_to_string(path).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+fn await_end_of_child(holder: &Process) {
+    let has_exited = wait_until(WAIT_MAX, || !child_runs(holder));
+    assert!(has_exited, "the command still runs: {}", holder.log());
+}
+
+/// Scripts that run [`STUBBORN`] in another process group, in another session, and as an orphan.
+fn wrapped_scripts() -> [String; 3] {
+    let job = format!("sh -c \"{}\"", STUBBORN.replace('$', "\\$"));
+    [
+        format!("exec timeout 1h {job}"),
+        format!("exec setsid {job}"),
+        format!("(setsid {job} &); sleep 120"),
+    ]
 }
 
 #[test]
@@ -87,4 +101,64 @@ fn a_loss_that_only_the_release_notices_sets_the_exit_code() {
     cluster.ok(&["delete", "locks", "k"]);
     holder.signal(Signal::TERM);
     assert_eq!(holder.ended(WAIT_MAX).code(), Some(5), "{}", holder.log());
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_first_try_lock_after_a_dead_holders_lease_succeeds() {
+    let cluster = start();
+    hold(&cluster, "echo; exec sleep 120").kill();
+    // Two leases. Polling would hide the bug, because the lease must end without any request.
+    std::thread::sleep(Duration::from_secs(8));
+    cluster.ok(&["lock", "locks", "k", "--timeout", "0", "--", "true"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn waiters_are_served_in_arrival_order() {
+    let cluster = start();
+    let enqueue = |name: &str, script: &str| {
+        let words = [
+            "lock", "locks", "k", "--lease", "1h", "--", "sh", "-c", script,
+        ];
+        let client = Process::start(&mut cluster.command(&words), cluster.dir(), name);
+        let entry = format!("(pid {})", client.id());
+        let is_queued = || cluster.cli(&["get", "locks", "k"]).text().contains(&entry);
+        assert!(wait_until(WAIT_MAX, is_queued), "{}", client.log());
+        client
+    };
+    let holder = enqueue("holder", "echo; exec sleep 600");
+    assert!(wait_until(WAIT_MAX, || holder.stdout().ends_with('\n')));
+    let waiters =
+        ["a", "b", "c", "d", "e"].map(|name| enqueue(name, "echo $QUORATE_FENCING_TOKEN"));
+    holder.signal(Signal::TERM);
+    let tokens = waiters.map(|mut waiter| {
+        assert!(waiter.ended(WAIT_MAX).success(), "{}", waiter.log());
+        waiter.stdout().trim().parse::<u64>().expect("a number")
+    });
+    assert!(tokens.is_sorted(), "{tokens:?}");
+}
+
+#[test]
+#[ignore = "needs timeout and setsid"]
+fn a_lost_lease_stops_a_wrapped_command() {
+    let cluster = start();
+    for script in wrapped_scripts() {
+        let mut holder = hold(&cluster, &script);
+        let delete = || cluster.cli(&["delete", "locks", "k"]).code == Some(0);
+        assert!(wait_until(WAIT_MAX, delete));
+        assert_eq!(holder.ended(WAIT_MAX).code(), Some(5), "{}", holder.log());
+        assert!(!child_runs(&holder), "still running: {script}");
+    }
+}
+
+#[test]
+#[ignore = "needs timeout and setsid"]
+fn killing_the_holder_stops_a_wrapped_command() {
+    let cluster = start();
+    for script in wrapped_scripts() {
+        let mut holder = hold(&cluster, &script);
+        holder.kill();
+        await_end_of_child(&holder);
+    }
 }

@@ -168,15 +168,18 @@ impl Command {
     }
 }
 
-fn main() -> ExitCode {
-    quorate_script::run_if_child();
+fn run() -> Result<(), Failure> {
     let cli = Cli::parse();
     let filter = cli.log.as_deref().unwrap_or(cli.command.default_log());
-    let started = match cli.command.log_format() {
-        Some(format) => logging::start(filter, format),
-        None => Ok(()),
-    };
-    let result = started.and_then(|()| cli.command.run(cli.output, filter));
+    if let Some(format) = cli.command.log_format() {
+        logging::start(filter, format)?;
+    }
+    cli.command.run(cli.output, filter)
+}
+
+fn main() -> ExitCode {
+    quorate_script::run_if_child();
+    let result = commands::lock::supervisor::run_if_supervisor().unwrap_or_else(run);
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

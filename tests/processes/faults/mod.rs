@@ -319,6 +319,7 @@ fn the_oracle_detects_lost_writes() {
     }
     cluster.ok(&[
         "found",
+        "--force",
         "--config",
         &cluster.node_config(1).to_string_lossy(),
     ]);

@@ -17,7 +17,7 @@ use crate::output::{self, Format};
 use crate::runtime;
 
 const NEEDS_ALL_NODES: &str =
-    "Creating a linearizable bucket, or one with regions, needs all nodes";
+    "a node is unreachable. Creating a linearizable bucket, or one with regions, needs all nodes";
 
 /// Buckets and their properties
 ///
@@ -200,7 +200,7 @@ impl Bucket {
                     let created = created.manage(BucketAction::Create(changes)).await;
                     let created = created.map_err(|error| match refusal(&error) {
                         Some(Refusal::Unavailable { .. }) if needs_all_nodes => {
-                            Failure::new(format!("{error}. {NEEDS_ALL_NODES}"))
+                            Failure::new(format!("{NEEDS_ALL_NODES}: check `quorate status`"))
                         }
                         _ => Failure::new(error),
                     })?;

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use quorate_tests::changes::stage;
+use quorate_tests::changes::{complete, stage, stage_joins};
 use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, run, wait_until};
@@ -118,13 +118,25 @@ pub(super) struct Faults {
 impl Faults {
     /// Starts a cluster that will get these faults.
     pub(super) fn start(nodes: u16, cycle: Vec<Fault>) -> (Faults, Endpoints) {
+        Faults::start_grown(nodes, nodes, cycle)
+    }
+
+    /// Like [`Faults::start`], but only `founders` nodes found the cluster. The others join singly.
+    pub(super) fn start_grown(founders: u16, nodes: u16, cycle: Vec<Fault>) -> (Faults, Endpoints) {
         let seed = from_environment("QUORATE_FAULTS_SEED", SEED);
         eprintln!("QUORATE_FAULTS_SEED={seed}: {nodes} nodes with {cycle:?}");
         // With few partitions, recoveries and layout changes are short, and keys share logs.
-        let mut cluster = Cluster::init_as(nodes, 0, &["--partitions", "32"]);
-        let network = network::between(&cluster, nodes, seed);
+        let mut cluster = Cluster::init_as(founders, nodes - founders, &["--partitions", "32"]);
+        for number in founders + 1..=nodes {
+            let _ = cluster.admit_as(number, &[]);
+        }
+        let network = network::between_regions(&cluster, &vec!["local"; nodes.into()], seed);
         let redis = listen_for_redis(&cluster, nodes);
         cluster.start_all();
+        for number in founders + 1..=nodes {
+            stage_joins(&mut cluster, &[(number, "local")]);
+            complete(&cluster);
+        }
         let (runtime, rust) = connect(cluster.client_config());
         let endpoints = Endpoints {
             nodes: (1..=nodes).collect(),
@@ -261,13 +273,13 @@ impl Faults {
     fn await_recovery(&self) {
         let cluster = &self.cluster;
         let is_complete = |node| {
-            cluster.metric(node, "quorate_verified") == Some(1)
+            cluster.metric(node, "quorate_peers_up") == Some(i64::from(self.nodes) - 1)
+                && cluster.metric(node, "quorate_verified") == Some(1)
                 && cluster.metric(node, "quorate_partitions_recovering") == Some(0)
         };
         let has_recovered = wait_until(BOUND, || {
             thread::sleep(Duration::from_millis(100));
-            cluster.is_connected()
-                && (1..=self.nodes).all(is_complete)
+            (1..=self.nodes).all(is_complete)
                 && stage(cluster).is_some_and(|(_, stage)| stage == "done")
         });
         assert!(has_recovered, "the cluster does not recover");

@@ -71,10 +71,11 @@ fn redlock_has_one_holder() {
 }
 
 /// The clocks of one node and of half of the holders are wrong. Some commands outlast the lease.
+/// The cluster has grown from one node.
 #[test]
 #[ignore = "takes minutes"]
 fn quorate_lock_has_one_holder() {
-    let (mut faults, endpoints) = Faults::start(NODES, CYCLE.to_vec());
+    let (mut faults, endpoints) = Faults::start_grown(1, NODES, CYCLE.to_vec());
     chains::create_buckets(&endpoints, "linearizable");
     let bucket = chains::bucket(Kind::Register);
     let arguments = [

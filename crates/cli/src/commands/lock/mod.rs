@@ -1,15 +1,16 @@
 //! `quorate lock`
 
+pub(crate) mod supervisor;
+
 use std::ffi::OsString;
 use std::future::poll_fn;
-use std::io::{self, IsTerminal, Read};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::task::Poll;
 use std::time::Duration;
 
 use quorate_client::Error;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::failure::Failure;
@@ -17,29 +18,27 @@ use crate::options::{self, ClusterArgs};
 use crate::output::remark;
 use crate::runtime;
 
-const TOKEN_VARIABLE: &str = "QUORATE_FENCING_TOKEN";
-
 /// The exit code if the command was stopped, or has ended without the lock.
 const LEASE_LOST: u8 = 5;
 
-/// The script of the watchdog. It kills its process group when its standard input closes, which
-/// also happens if this process gets SIGKILL. Linux's parent-death signal would reach only the
-/// command, and not its children.
-const WATCHDOG: &str =
-    "trap '' HUP INT QUIT TERM USR1 USR2 TSTP TTIN TTOU; echo; read line; kill -s KILL 0";
+/// How long an interrupted waiter gives the client to leave the queue in the background.
+const LEAVE_TIME: Duration = Duration::from_millis(250);
 
 /// Run a command while holding a lock
 ///
 /// Waits for the lock, runs the command, and releases the lock. The bucket must be linearizable.
-/// The command finds its fencing token in QUORATE_FENCING_TOKEN.
+/// Waiters are served in arrival order. The command finds its fencing token in
+/// QUORATE_FENCING_TOKEN.
 ///
 /// The lease is renewed while the command runs. If no renewal succeeds for 70% of the lease, the
 /// command gets SIGTERM, and at 90% it gets SIGKILL. It also gets SIGKILL if this process is
 /// killed.
 ///
 /// The command has its own process group, and cannot read from the terminal. SIGHUP, SIGINT,
-/// SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to the group. Processes that remain in the
-/// group are killed when the command ends.
+/// SIGQUIT, SIGTERM, SIGUSR1 and SIGUSR2 are forwarded to all its processes. Those that remain when
+/// the command exits are killed, and the lock is released after they have exited. On Linux, this
+/// includes processes in other process groups and sessions. Processes of another user cannot be
+/// killed, so put sudo before `quorate lock`.
 ///
 /// The exit code is that of the command, or 128 plus the signal that ended it. It is 4 if another
 /// client holds the lock until the timeout, and 5 if the lease was lost.
@@ -59,10 +58,13 @@ pub(crate) struct Lock {
     #[arg(long, value_name = "DURATION", value_parser = options::duration)]
     lease: Option<Duration>,
 
-    /// How long to wait for the lock; a takeover from a failed holder needs more than its lease
-    /// [default: no limit]
+    /// How long to wait for the lock; 0 makes one attempt [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = options::duration)]
     timeout: Option<Duration>,
+
+    /// The holder name that other clients see [default: the host name and process id]
+    #[arg(long)]
+    name: Option<String>,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -73,12 +75,25 @@ impl Lock {
         let lease = self.lease.unwrap_or(quorate_client::Lock::LEASE_DEFAULT);
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
-            let request = bucket.lock(&self.key).lease(lease).timeout(self.timeout);
-            let lock = request.await.map_err(|error| match &error {
+            let mut request = bucket.lock(&self.key).lease(lease).timeout(self.timeout);
+            if let Some(name) = &self.name {
+                request = request.name(name);
+            }
+            let mut signals = Signals::default();
+            signals.listen(&[Signal::INT, Signal::TERM])?;
+            let acquired = tokio::select! {
+                biased;
+                signal = signals.next() => {
+                    tokio::time::sleep(LEAVE_TIME).await;
+                    return passed_on(ExitStatus::from_raw(signal.as_raw()));
+                }
+                acquired = request.into_future() => acquired,
+            };
+            let lock = acquired.map_err(|error| match &error {
                 Error::Locked { .. } => Failure::Condition(error.to_string()),
                 _ => Failure::new(&error),
             })?;
-            let result = self.supervise(&lock, lease / 5).await;
+            let result = self.supervise(&lock, lease / 5, signals).await;
             match lock.release().await {
                 Ok(()) => {}
                 Err(error @ Error::LockLost { .. }) => {
@@ -91,17 +106,21 @@ impl Lock {
         })
     }
 
-    /// Runs the command. `grace` is the time between SIGTERM and SIGKILL. The whole process group
-    /// is killed before this returns.
-    async fn supervise(&self, lock: &quorate_client::Lock, grace: Duration) -> Result<(), Failure> {
-        let mut signals = Signals::default();
-        signals.listen(&[Signal::INT, Signal::QUIT, Signal::TERM])?;
-        signals.listen(&[Signal::USR1, Signal::USR2, Signal::TSTP])?;
-        let group = Group::start().map_err(|error| Failure::io("start /bin/sh", &error))?;
-        let mut child = self.spawn(&group, lock.fencing_token())?;
+    /// Runs the command. `grace` is the time between SIGTERM and SIGKILL. All processes of the
+    /// command have exited when this returns.
+    async fn supervise(
+        &self,
+        lock: &quorate_client::Lock,
+        grace: Duration,
+        mut signals: Signals,
+    ) -> Result<(), Failure> {
+        signals.listen(&[Signal::QUIT, Signal::USR1, Signal::USR2, Signal::TSTP])?;
+        let child = supervisor::spawn(&self.words, lock.fencing_token())
+            .map_err(|error| Failure::io("start the command's supervisor", &error))?;
+        let pid = Pid::from_child(&child);
         // A handler that exists earlier would undo `nohup` for the command.
         signals.listen(&[Signal::HUP])?;
-        let mut exit = tokio::task::spawn_blocking(move || child.wait());
+        let mut exit = tokio::task::spawn_blocking(move || supervisor::join(child));
         loop {
             tokio::select! {
                 biased;
@@ -113,38 +132,27 @@ impl Lock {
                 signal = signals.next() => {
                     // Ctrl-Z is ignored, because a stopped process cannot renew its lease.
                     if signal != Signal::TSTP {
-                        group.signal(signal);
+                        supervisor::signal_command(pid, signal);
                     }
                 }
             }
         }
-        group.signal(Signal::TERM);
-        tokio::select! {
-            _ = &mut exit => {}
-            () = lock.lost() => {}
-            () = tokio::time::sleep(grace) => {}
+        supervisor::signal_command(pid, Signal::TERM);
+        let mut has_exited = tokio::select! {
+            _ = &mut exit => true,
+            () = lock.lost() => false,
+            () = tokio::time::sleep(grace) => false,
+        };
+        while !has_exited {
+            supervisor::signal_command(pid, Signal::KILL);
+            let exited = tokio::time::timeout(supervisor::POLL_INTERVAL, &mut exit);
+            has_exited = exited.await.is_ok();
         }
-        // The kill comes first, because a write to standard error can block.
-        drop(group);
         let key = &self.key;
         remark(&format!(
             "error: the lease of '{key}' was lost, so the command was stopped"
         ));
         Err(Failure::Exit(LEASE_LOST))
-    }
-
-    fn spawn(&self, group: &Group, token: u64) -> Result<Child, Failure> {
-        let program = &self.words[0];
-        let mut command = Command::new(program);
-        command.args(&self.words[1..]);
-        command.env(TOKEN_VARIABLE, token.to_string());
-        command.process_group(group.id().as_raw_pid());
-        // A background group that reads from the terminal is stopped, and would keep the lock.
-        if io::stdin().is_terminal() {
-            command.stdin(Stdio::null());
-        }
-        let doing = format!("run {}", program.to_string_lossy());
-        command.spawn().map_err(|error| Failure::io(doing, &error))
     }
 }
 
@@ -156,44 +164,6 @@ fn passed_on(status: ExitStatus) -> Result<(), Failure> {
     let code = status.code().or(status.signal().map(|number| 128 + number));
     let code = code.and_then(|code| u8::try_from(code).ok());
     Err(Failure::Exit(code.unwrap_or(1)))
-}
-
-/// The process group of the command. Dropping it kills all its processes.
-struct Group {
-    /// The leader of the group. The id of the group cannot be reused until it is reaped.
-    watchdog: Child,
-}
-
-impl Group {
-    fn start() -> io::Result<Group> {
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", WATCHDOG]).process_group(0);
-        let watchdog = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mut group = Group { watchdog };
-        // The watchdog prints a line when it ignores the signals.
-        if let Some(output) = &mut group.watchdog.stdout {
-            output.read_exact(&mut [0])?;
-        }
-        Ok(group)
-    }
-
-    fn id(&self) -> Pid {
-        Pid::from_child(&self.watchdog)
-    }
-
-    /// Also resumes stopped processes, so that they can handle the signal.
-    fn signal(&self, signal: Signal) {
-        // This fails only if no process is left that may get the signal.
-        let _ = kill_process_group(self.id(), signal);
-        let _ = kill_process_group(self.id(), Signal::CONT);
-    }
-}
-
-impl Drop for Group {
-    fn drop(&mut self) {
-        self.signal(Signal::KILL);
-        let _ = self.watchdog.wait();
-    }
 }
 
 /// The signals that this process handles.
