@@ -94,6 +94,7 @@ fn a_request_names_its_target() {
                 "request/get-before-write" | "request/get-commands" => Some(("redis-0", "ann")),
                 "request/expire" => Some(("sessions", "ann")),
                 "request/change" => Some(("hits", "home")),
+                _ if name.starts_with("request/lock-") => Some(("locks", "k")),
                 _ => None,
             };
             assert_eq!(request.target(), expected, "{name}");
