@@ -200,6 +200,7 @@ impl AntiEntropy {
         if !self.is_due(vnode, is_there) {
             cx.compared_with(vnode, peer);
         }
+        cx.timeouts.reset_backoff(peer, vnode);
         cx.last_equal_at.insert((vnode, peer), began);
         self.routine.remove((vnode, peer));
     }

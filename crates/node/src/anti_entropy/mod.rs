@@ -461,7 +461,9 @@ impl AntiEntropy {
         let routine_waits =
             cx.scheduler.defers(cx.now) && under_way.values().any(|exchange| exchange.is_routine);
         let can_begin = move |(vnode, peer): &(VnodeId, NodeId)| {
-            let is_deferred = routine_waits && self.routine.contains((*vnode, *peer));
+            // Replicas differ until each has merged the log. An exchange would resend its records.
+            let is_deferred = (routine_waits || cx.replica.has_slow_log(*vnode))
+                && self.routine.contains((*vnode, *peer));
             cx.is_up(*peer)
                 && !is_deferred
                 && !cx.is_paused(*vnode)

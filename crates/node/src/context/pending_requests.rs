@@ -85,6 +85,10 @@ impl NodeContext {
             // The client's request has a timeout of its own, which is not longer than this.
             Purpose::Repair(..) => now.after(self.config.limits.timeout_max),
             _ if of == self.config.me => now.after(ANSWER_WITHIN),
+            Purpose::Exchange(vnode) => {
+                let shortest = ANSWER_WITHIN * self.timeouts.backoff(of, vnode);
+                self.timeouts.begin(now, id, of, shortest)
+            }
             _ => self.timeouts.begin(now, id, of, ANSWER_WITHIN),
         };
         self.pending_requests
@@ -94,6 +98,16 @@ impl NodeContext {
     /// When the reply to each request counts as lost.
     pub(crate) fn pending_requests_until(&self) -> impl Iterator<Item = Time> + '_ {
         self.pending_requests.values().map(|asked| asked.until)
+    }
+
+    /// Records that a request has timed out.
+    pub(crate) fn back_off(&mut self, id: RequestId) {
+        if let Some(request) = self.pending_requests.get(&id)
+            && let Purpose::Exchange(vnode) = request.purpose
+            && request.of != self.config.me
+        {
+            self.timeouts.increase_backoff(request.of, vnode);
+        }
     }
 
     /// The requests that match a condition.

@@ -5,13 +5,13 @@
 //! again, and never receive it in time.
 //!
 //! An answer that arrives after its timeout is dropped, but it shows how long the other node needs.
-//! The next requests to that node wait long enough, until its connection ends. A lost message makes
-//! no timeout longer, because no answer arrives.
+//! The next requests to that node wait long enough, until its connection ends. Until then, an
+//! exchange that has timed out backs off, so that it does not queue copies of a large record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::RequestId;
+use quorate_protocol::{RequestId, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::small_map::SmallMap;
@@ -21,11 +21,17 @@ use crate::time::Time;
 /// another node, after this time.
 const LONGEST: Duration = Duration::from_secs(300);
 
+/// The timeout of an exchange grows by this factor each time it expires, up to the maximum.
+const BACKOFF_FACTOR: u32 = 3;
+const BACKOFF_MAX: u32 = 9;
+
 #[derive(Debug, Default)]
 pub(crate) struct Timeouts {
     /// The requests without an answer: the node that was asked, and when.
     sent: BTreeMap<RequestId, (NodeId, Time)>,
     slowest: SmallMap<NodeId, Slowest>,
+    /// The timeout factor of each exchange that has timed out since its last success.
+    backoffs: BTreeMap<(NodeId, VnodeId), u32>,
 }
 
 /// The slowest answer of a node.
@@ -60,6 +66,21 @@ impl Timeouts {
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.slowest.remove(&node);
         self.sent.retain(|_, (to, _)| *to != node);
+        self.backoffs.retain(|(peer, _), _| *peer != node);
+    }
+
+    /// The factor for the minimum timeout of an exchange.
+    pub(crate) fn backoff(&self, peer: NodeId, vnode: VnodeId) -> u32 {
+        self.backoffs.get(&(peer, vnode)).copied().unwrap_or(1)
+    }
+
+    pub(crate) fn increase_backoff(&mut self, peer: NodeId, vnode: VnodeId) {
+        let factor = (self.backoff(peer, vnode) * BACKOFF_FACTOR).min(BACKOFF_MAX);
+        self.backoffs.insert((peer, vnode), factor);
+    }
+
+    pub(crate) fn reset_backoff(&mut self, peer: NodeId, vnode: VnodeId) {
+        self.backoffs.remove(&(peer, vnode));
     }
 
     /// A node has answered a request, in time or not.

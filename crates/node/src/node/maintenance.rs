@@ -50,6 +50,7 @@ impl Node {
             return;
         }
         for id in self.cx.pending_requests_that(|asked| asked.until <= now) {
+            self.cx.back_off(id);
             self.end_pending_request(id, None);
         }
         if self

@@ -14,6 +14,11 @@ use crate::replica::write::merge::Source;
 
 /// A log is stalled after so many calls of [`Replica::stalled_logs`] without a vote.
 const STALLED_AFTER_CHECKS: u32 = 5;
+/// The limit of the backoff for a large log.
+const STALLED_AFTER_CHECKS_MAX: u32 = 120;
+
+/// A larger log is *large*. An acceptor reports its size before it sends it in a promise.
+pub(crate) const SMALL_LOG_BYTES_MAX: u32 = 16 << 10;
 
 /// The state of one acceptor.
 #[derive(Debug, Default)]
@@ -22,6 +27,21 @@ pub(super) struct Acceptor {
     /// The last commit for which votes must wait.
     due: Option<Due>,
     checks_since_vote: u32,
+    checks_since_proposal: u32,
+}
+
+impl Acceptor {
+    fn has_large_log(&self) -> bool {
+        self.row.accepted.bytes() > SMALL_LOG_BYTES_MAX as usize
+    }
+
+    /// Each attempt to resume a large log may transfer its records. So the pause grows with the
+    /// log's age.
+    fn is_stalled(&self) -> bool {
+        let backoff = (self.checks_since_proposal / 4 * 3).min(STALLED_AFTER_CHECKS_MAX);
+        self.checks_since_vote > STALLED_AFTER_CHECKS
+            && (self.checks_since_vote > backoff || !self.has_large_log())
+    }
 }
 
 impl<W> Replica<W> {
@@ -103,10 +123,12 @@ impl<W> Replica<W> {
 
     /// Raises the promise and the proposal of a row to at least these.
     fn raise_row(&mut self, vnode: VnodeId, promised: Ballot, proposal: &Proposal) {
-        let row = &mut self.acceptors.entry(vnode).or_default().row;
+        let acceptor = self.acceptors.entry(vnode).or_default();
+        let row = &mut acceptor.row;
         let is_new = promised > row.promised || proposal.version() > row.accepted.version();
         if proposal.supersedes(&row.accepted) {
             row.accepted = proposal.clone();
+            acceptor.checks_since_proposal = 0;
         } else if !is_new {
             return;
         }
@@ -145,13 +167,21 @@ impl<W> Replica<W> {
         }
     }
 
+    /// Whether a vnode has had the same large log for over a second, as on a slow link.
+    pub(crate) fn has_slow_log(&self, vnode: VnodeId) -> bool {
+        self.acceptors
+            .get(&vnode)
+            .is_some_and(|acceptor| acceptor.checks_since_proposal > 1 && acceptor.has_large_log())
+    }
+
     /// The vnodes whose logs have entries, and on which no proposer works. Call this once a second.
     pub(crate) fn stalled_logs(&mut self) -> Vec<VnodeId> {
         let mut stalled = Vec::new();
         for (vnode, acceptor) in &mut self.acceptors {
             let has_entries = !acceptor.row.accepted.log.is_empty();
             acceptor.checks_since_vote += u32::from(has_entries);
-            if acceptor.checks_since_vote > STALLED_AFTER_CHECKS {
+            acceptor.checks_since_proposal += u32::from(has_entries);
+            if acceptor.is_stalled() {
                 acceptor.checks_since_vote = 0;
                 stalled.push(*vnode);
             }

@@ -8,7 +8,7 @@
 //! `docs/architecture.md` has a table of the folders. A job that works on many records runs in time
 //! slices.
 
-mod acceptor;
+pub(crate) mod acceptor;
 pub(crate) mod deletion;
 pub(crate) mod dots;
 pub(crate) mod durability;

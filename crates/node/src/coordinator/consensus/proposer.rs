@@ -42,6 +42,8 @@ pub(super) struct Proposer {
     /// Whether the term waits until the records of its adopted log are in memory.
     awaits_prefetch: bool,
     round: Option<Round>,
+    /// The retransmission backoff that the last successful round has left for the next one.
+    silences: u32,
     /// The highest ballot that an acceptor has reported.
     highest: Ballot,
     /// Whether an acceptor has rejected this proposer since its last successful `Prepare`.
@@ -63,6 +65,7 @@ impl Proposer {
             is_caught_up: false,
             awaits_prefetch: false,
             round: None,
+            silences: 0,
             highest: Ballot::default(),
             was_rejected: false,
             prepare_at: Time::default(),
@@ -183,6 +186,7 @@ impl Proposer {
             return Ok(());
         }
         let round = self.round.take().expect("the round was just advanced");
+        self.silences = round.silences_to_keep(cx.now);
         match (round.phase(), &mut self.term) {
             (Phase::Prepare { .. }, _) => self.on_promised(cx, requests, round),
             (Phase::Accept { .. }, Some(term)) => {
@@ -295,7 +299,8 @@ impl Proposer {
         }
         if term.needs_round(cx.now) {
             let phase = term.next_round();
-            self.round = Some(Round::begin(cx, ConsensusRequest { vnode, phase }, quorum)?);
+            let request = ConsensusRequest { vnode, phase };
+            self.round = Some(Round::begin(cx, request, quorum, self.silences)?);
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use quorate_ring::NodeId;
 
 use crate::cluster::quorum::{QuorumSpec, QuorumState};
 use crate::context::{NodeContext, Waiter};
+use crate::replica::acceptor::SMALL_LOG_BYTES_MAX;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -17,14 +18,13 @@ use crate::time::Time;
 const AFTER_SILENCE: Backoff = Backoff::from_millis(400, 1_000);
 
 /// The further wait for each byte of the log, which suits a link of 100 KB/s. For a large log, it
-/// doubles with each retransmission, so that the copies do not congest a slower link either.
+/// grows with each retransmission, so that the copies do not congest a slower link either.
 const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
 
-/// A larger log is *large*. An acceptor reports its size before it sends it in a promise.
-const SMALL_LOG_BYTES_MAX: u32 = 16 << 10;
-
-/// How often the wait for a large log doubles.
-const DOUBLINGS_MAX: u32 = 7;
+/// The factor by which the wait for a large log grows, and how often. The longest wait suits a link
+/// of 1 KB/s. With a factor of 2, one round would send five copies at 5 KB/s.
+const SILENCE_FACTOR: u32 = 10;
+const SILENCES_MAX: u32 = 2;
 
 /// When a round is sent again to acceptors that have refused, if no majority is left without them.
 const AFTER_REFUSAL: Backoff = Backoff::from_millis(10, 400);
@@ -59,7 +59,9 @@ pub(super) struct Round {
     log_bytes: u32,
     /// The acceptors whose replies are outstanding, each with `log_bytes` as of its request.
     asked: SmallMap<NodeId, u32>,
-    /// When these replies count as lost, and how often that has happened to a large log.
+    /// When the request was last sent.
+    sent_at: Time,
+    /// When the replies count as lost, and how often that has happened to a large log.
     silent_at: Time,
     silences: u32,
     /// Why acceptors have refused, if any has.
@@ -88,16 +90,17 @@ impl Round {
             known: greatest.version(),
             bytes_max: SMALL_LOG_BYTES_MAX,
         };
-        let round = Round::begin(cx, ConsensusRequest { vnode, phase }, quorum)?;
+        let round = Round::begin(cx, ConsensusRequest { vnode, phase }, quorum, 0)?;
         Ok(Round { greatest, ..round })
     }
 
     /// Begins a round. This node votes before it sends anything (rule L4). It has merged the chosen
-    /// entries already.
+    /// entries already. `silences` is [`Round::silences_to_keep`] of the previous round.
     pub(super) fn begin(
         cx: &mut NodeContext,
         request: ConsensusRequest,
         quorum: QuorumSpec,
+        silences: u32,
     ) -> Result<Round, Failure> {
         let vote = cx.replica.vote(request.vnode, &request.phase)?;
         if let Vote::Rejected(promised) = vote {
@@ -113,6 +116,7 @@ impl Round {
             began: cx.now,
             votes: SmallMap::new(),
             asked: SmallMap::new(),
+            sent_at: cx.now,
             silences: 0,
             silent_at: cx.now,
             refused_for: None,
@@ -122,6 +126,9 @@ impl Round {
             resend_at: cx.now,
             resends: 0,
         };
+        if round.has_large_log() {
+            round.silences = silences;
+        }
         round.send(cx);
         Ok(round)
     }
@@ -137,6 +144,7 @@ impl Round {
             let is_needed = node != cx.config.me && !self.votes.contains_key(&node);
             if is_needed && cx.is_up(node) && !self.asked.contains_key(&node) {
                 self.asked.insert(node, self.log_bytes);
+                self.sent_at = cx.now;
                 let header = Header {
                     layout_version: cx.layouts.version(),
                     ..Header::default()
@@ -149,8 +157,20 @@ impl Round {
     }
 
     fn restart_silence_timer(&mut self, now: Time) {
-        let for_size = SILENCE_PER_BYTE * self.log_bytes * (1 << self.silences.min(DOUBLINGS_MAX));
+        let for_size = self.transfer_time(self.silences);
         self.silent_at = now.after(AFTER_SILENCE.delay(self.resends) + for_size);
+    }
+
+    /// The time allowed for the transfer of the log after this many timeouts.
+    fn transfer_time(&self, silences: u32) -> Duration {
+        SILENCE_PER_BYTE * self.log_bytes * SILENCE_FACTOR.pow(silences.min(SILENCES_MAX))
+    }
+
+    /// The backoff for the next round, once this one has succeeded (as in Karn's algorithm). A
+    /// prompt vote for the last copy resets it: the link is fast, and earlier copies were lost.
+    pub(super) fn silences_to_keep(&self, now: Time) -> u32 {
+        let is_prompt = now.since(self.sent_at) <= self.transfer_time(0);
+        if is_prompt { 0 } else { self.silences }
     }
 
     /// Asks an acceptor for its large log, with a timer that allows for the transfer.

@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::{caught_up, choose_unnoticed, current};
+use quorate_node::Limits;
+
+use super::{caught_up, choose_unnoticed, current, stock};
 use crate::harness::*;
 
 const LOG_BYTES: usize = 256 << 10;
@@ -42,9 +44,13 @@ fn recover(c: &mut Cluster, nodes: [usize; 2], bytes_per_second: usize) -> usize
 
 #[test]
 fn a_recovery_sends_a_small_multiple_of_the_log() {
-    for (bytes_per_second, copies_max) in [(20_000, 14), (120_000, 4), (5_000_000, 4)] {
+    let slow = [5_000, 20_000].map(|rate| (rate, 6));
+    let fast = [120_000, 5_000_000].map(|rate| (rate, 4));
+    for (bytes_per_second, copies_max) in slow.into_iter().chain(fast) {
         for acceptor in [1, 2] {
-            let (mut c, nodes @ [owner, second, third]) = caught_up();
+            // The default limits include routine anti-entropy.
+            let (mut c, nodes @ [owner, second, third]) =
+                stock(Cluster::with_room(3, 0, Limits::default()));
             let value = "v".repeat(LOG_BYTES);
             choose_unnoticed(&mut c, owner, nodes[acceptor], put(KEY, &value));
             c.disconnect(owner);
@@ -54,6 +60,41 @@ fn a_recovery_sends_a_small_multiple_of_the_log() {
             assert!(current(&mut c, second) == [value]);
         }
     }
+}
+
+#[test]
+fn anti_entropy_and_read_repair_back_off_if_one_survivor_has_merged_the_log() {
+    for (bytes_per_second, copies_max) in [(120_000, 9), (20_000, 17), (5_000, 23)] {
+        for behind in [1, 2] {
+            let (mut c, nodes @ [owner, second, third]) =
+                stock(Cluster::with_room(3, 0, Limits::default()));
+            c.ask(owner, put(KEY, &"v".repeat(LOG_BYTES)));
+            c.settle_without(|e| e.to == nodes[behind]);
+            c.wire.clear();
+            c.disconnect(owner);
+            let copies = recover(&mut c, [second, third], bytes_per_second) / LOG_BYTES;
+            println!("{bytes_per_second} B/s: {copies} copies");
+            assert!(copies <= copies_max, "{copies} at {bytes_per_second} B/s");
+        }
+    }
+}
+
+#[test]
+fn a_lost_large_log_is_resent_within_seconds_in_each_round() {
+    let (mut c, [owner, _, third]) = caught_up();
+    c.disconnect(third);
+    let value = "v".repeat(LOG_BYTES);
+    c.ask(owner, put(KEY, &value));
+    for _ in 0..2 {
+        c.settle_without(is_accept);
+        assert_eq!(c.wire.drain(..).count(), 1);
+        c.run_without(4 * SECOND, is_accept);
+        assert_eq!(c.in_flight(is_accept), 1);
+        for copy in std::mem::take(&mut c.wire) {
+            c.arrive(copy);
+        }
+    }
+    assert!(current(&mut c, owner) == [value]);
 }
 
 #[test]
