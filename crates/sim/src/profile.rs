@@ -590,6 +590,12 @@ pub enum Mutant {
     RowNotCopied,
     /// An acceptor votes for any layout version (against rule L11).
     UnfencedVote,
+    /// A lock's lease ends after half of the time on which its holder relies.
+    ShortenLeases,
+    /// A lock's lease lasts an hour, so a dead holder blocks the others.
+    ProlongLeases,
+    /// Commit reports omit suspicions and full disks, so a degraded replica stays the owner.
+    HideDegradation,
     /// Coordinators compute the majority of a write from the initial number of replicas (against
     /// rule A2).
     CountInitialReplicas,
@@ -649,8 +655,11 @@ impl Mutant {
             | Mutant::UnconfirmedRead
             | Mutant::MergeBeforeChosen
             | Mutant::TearEntries
+            | Mutant::ShortenLeases
+            | Mutant::ProlongLeases
             | Mutant::TrimsEarly => Profile::LINEARIZABLE.without_alterations(),
             Mutant::RowNotCopied | Mutant::UnfencedVote => Profile::LINEARIZABLE_MOVES,
+            Mutant::HideDegradation => Profile::LINEARIZABLE_DEGRADED,
             _ => Profile::SHORT,
         }
     }

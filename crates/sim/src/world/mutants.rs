@@ -440,6 +440,11 @@ impl World {
                     report.clock_ms = self.clock_ms(to);
                 }
             }
+            (Mutant::HideDegradation, ReplicaRequest::Maintenance(asked)) => {
+                if let MaintenanceRequest::CommitReport(report) = &mut **asked {
+                    (report.health, report.full) = (None, None);
+                }
+            }
             (_, ReplicaRequest::Merge(merge)) => self.mutate_merge(mutant, to, merge),
             _ => {}
         }

@@ -86,6 +86,9 @@ test_mutants! {
     TrimsEarly
     RowNotCopied
     UnfencedVote
+    ShortenLeases
+    ProlongLeases
+    HideDegradation
     CountInitialReplicas
     DescribeInitialSet
     ReuseAlteredSet

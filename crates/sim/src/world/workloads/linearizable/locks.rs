@@ -111,9 +111,14 @@ impl Workload for Locks {
             return;
         }
         let operation = self.draw_operation(world.now, number);
-        let Some(operation) = operation.filter(|_| !world.needs(Need::TimeToCreate)) else {
+        let Some(mut operation) = operation.filter(|_| !world.needs(Need::TimeToCreate)) else {
             return world.plan(CREATE_US, Happening::Begin(CALLERS, number));
         };
+        if let LockOperation::Acquire { client, .. } = &mut operation
+            && world.profile.mutant == Some(Mutant::ProlongLeases)
+        {
+            client.lease_ms = 3_600_000;
+        }
         self.next_caller += 1;
         self.clients[number].pending = Some((self.next_caller, world.now));
         let node = *world.client_nodes().choose(&mut self.rng).expect("a node");
@@ -135,7 +140,12 @@ impl Workload for Locks {
                 if matches!(outcome, LockOutcome::Acquired { .. }) {
                     world.count("lock acquired");
                 }
-                if !self.on_outcome(world.now, number, sent_at + LEASE_US, outcome) {
+                // Nodes reject a shorter lease, so the mutant's clients rely on a longer one.
+                let lease_us = match world.profile.mutant {
+                    Some(Mutant::ShortenLeases) => 2 * LEASE_US,
+                    _ => LEASE_US,
+                };
+                if !self.on_outcome(world.now, number, sent_at + lease_us, outcome) {
                     let leases = self.clients.each_ref().map(|client| client.holds_until);
                     world.violations.push(format!(
                         "lock: client {number} gets {outcome:?} at {}; leases end at {leases:?}",
