@@ -209,6 +209,7 @@ pub(crate) async fn poll(
             buckets: buckets.iter().map(ToString::to_string).collect(),
             position,
             age_ms: 0,
+            wait_ms: 1_000,
         }),
     };
     let answer = client.forward(Header::default(), Request::Notify(request));

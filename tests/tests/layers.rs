@@ -140,7 +140,7 @@ fn report() {
 fn client() {
     let layers = &[
         "local refusal unsent value",
-        "budget config latency lifetime op_id quorum session",
+        "budget config latency lifetime liveness op_id quorum session",
         "error regions",
         "client_metrics entry explain routing",
         "link",

@@ -71,6 +71,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: ClientMetrics,
     /// The watches own a clone of the client. They end with the last watch.
     pub(crate) watches: Mutex<Weak<Watches>>,
+    pub(crate) lock_watches: Mutex<Weak<Watches>>,
 }
 
 /// The cluster according to one layout.
@@ -153,6 +154,7 @@ impl Client {
             retries: Budget::new(RETRIES_PERCENT, RETRIES_BURST),
             metrics: ClientMetrics::default(),
             watches: Mutex::default(),
+            lock_watches: Mutex::default(),
         };
         Client::of(Arc::new(shared))
     }

@@ -9,6 +9,7 @@ use crate::config::{ClientConfig, ConfigError};
 use crate::dial::find_node;
 use crate::error::Error;
 use crate::link::Transport;
+use crate::liveness::IDLE_TIMEOUT;
 use crate::regions::{DefaultLocalRegion, RegionPolicy};
 
 /// The timeout of [`Client::connect`].
@@ -131,6 +132,7 @@ pub(crate) fn transport(config: &ClientConfig) -> Result<Transport, Error> {
     let tuning = Tuning {
         max_frame: FRAME_BYTES_MAX,
         max_queued: QUEUED_BYTES_MAX,
+        idle_timeout: Some(IDLE_TIMEOUT),
         ..Tuning::default()
     };
     let endpoint = Endpoint::dialler(&credentials, tuning);

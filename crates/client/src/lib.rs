@@ -185,6 +185,7 @@ mod latency;
 mod lifetime;
 mod link;
 mod listing;
+mod liveness;
 mod local;
 mod lock;
 mod op_id;

@@ -14,6 +14,7 @@ use rand::RngExt;
 use tokio::sync::oneshot;
 
 use crate::latency::{PeerStats, RpcKind};
+use crate::liveness::{self, Activity, ActivityGuard};
 use crate::routing::LinkStatus;
 use crate::unsent::Unsent;
 
@@ -78,6 +79,7 @@ struct QuicConnection {
     waiting: PendingAnswers,
     is_stopping: IsStopping,
     next_id: AtomicU64,
+    activity: Arc<Activity>,
 }
 
 impl QuicConnection {
@@ -108,6 +110,7 @@ pub(crate) struct PendingRequest {
     channel: Option<(Sender, PendingAnswers, u64)>,
     /// When the request was sent, for measuring the response time. `None` once that is recorded.
     timed: Option<(RpcKind, Instant)>,
+    activity: Option<ActivityGuard>,
     stats: Arc<PeerStats>,
 }
 
@@ -166,11 +169,14 @@ impl NodeConnection {
             stats.clone(),
         );
         tokio::spawn(reading);
+        let activity = Arc::<Activity>::default();
+        tokio::spawn(liveness::monitor(sender.clone(), activity.clone()));
         let channel = Channel::Connection(QuicConnection {
             sender,
             waiting,
             is_stopping,
             next_id: AtomicU64::new(1),
+            activity,
         });
         Arc::new(NodeConnection { channel, stats })
     }
@@ -208,6 +214,7 @@ impl NodeConnection {
             is_lost: false,
             channel: None,
             timed: None,
+            activity: None,
             stats: self.stats.clone(),
         };
         let kind = RpcKind::of(&request);
@@ -227,6 +234,7 @@ impl NodeConnection {
                 // From here on, dropping `sent` removes the entry from the table again.
                 let (sender, waiting) = (connected.sender.clone(), connected.waiting.clone());
                 sent.channel = Some((sender, waiting, id));
+                sent.activity = connected.activity.record(&request);
                 let frame = Message::Request(RequestId(id), header, request).encode();
                 if let Err(why) = Message::check_request(&frame) {
                     // A node would close the connection.

@@ -316,7 +316,7 @@ impl Claim {
                         let target = Target::Key(self.key.clone());
                         self.bucket
                             .client
-                            .watches()
+                            .lock_watches()
                             .watch(&self.bucket.name, target, || ())
                     });
                     let _ = timeout(left, watch.wait_for_lock(&self.id, &busy)).await;

@@ -1,7 +1,7 @@
 //! Watches, which stream the changes of keys, and mirrors, which are local caches that a watch
 //! updates.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use quorate_notify::{Cluster, Event, Target, WatchError, Watches};
@@ -157,12 +157,24 @@ impl Bucket {
 
 impl Client {
     /// The watches of this client and its clones.
-    pub(crate) fn watches(&self) -> Arc<Watches> {
-        let known = self.shared.watches.lock();
-        let mut known = known.unwrap_or_else(PoisonError::into_inner);
+    fn watches(&self) -> Arc<Watches> {
+        self.shared_watches(&self.shared.watches, Watches::new)
+    }
+
+    /// The watches of their lock waiters.
+    pub(crate) fn lock_watches(&self) -> Arc<Watches> {
+        self.shared_watches(&self.shared.lock_watches, Watches::for_locks)
+    }
+
+    fn shared_watches(
+        &self,
+        slot: &Mutex<Weak<Watches>>,
+        create: fn(Arc<Cluster>) -> Arc<Watches>,
+    ) -> Arc<Watches> {
+        let mut known = slot.lock().unwrap_or_else(PoisonError::into_inner);
         known.upgrade().unwrap_or_else(|| {
             let client = self.clone();
-            let watches = Watches::new(Cluster::new(move |header, request| {
+            let watches = create(Cluster::new(move |header, request| {
                 let client = client.clone();
                 async move { client.forward(header, request).await }
             }));

@@ -21,8 +21,12 @@ pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
 /// How long a long poll waits for notifications. An empty answer tells the listener that it has
 /// missed nothing.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
-/// A listener stays registered for this long after it has sent a long poll.
-const LISTENER_TIME: Duration = Duration::from_secs(3);
+/// The longest wait that a poll can ask for. Listeners give up on a node after four seconds.
+pub(crate) const POLL_WAIT_MAX: Duration = Duration::from_secs(3);
+/// A listener stays registered for this long after the wait of its last poll.
+const LISTENER_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long a changed key is kept.
+const CHANGE_AGE_MAX: Duration = Duration::from_secs(3);
 /// How long a message is kept. A listener that cannot reach the node for longer has a gap.
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How often old items, listeners and long polls are looked for.
@@ -165,7 +169,7 @@ impl<W> Backlogs<W> {
     }
 
     /// Whether the backlogs are closed, and every listener has confirmed that it has all messages
-    /// or has timed out. This takes at most three seconds.
+    /// or has timed out. This takes at most five seconds.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let mut backlogs = self.backlogs[Topic::Messages as usize].values();
@@ -201,7 +205,7 @@ impl<W> Backlogs<W> {
         if std::mem::take(&mut self.may_answer) {
             let mut bytes = 0;
             for (waiter, poll, at) in std::mem::take(&mut self.polls) {
-                let is_due = now >= at + POLL_WAIT || self.has_answer(&poll);
+                let is_due = now >= at + wait_of(&poll) || self.has_answer(&poll);
                 if !is_due || bytes >= ITERATION_BYTES {
                     self.may_answer |= is_due;
                     self.polls.push((waiter, poll, at));
@@ -269,7 +273,7 @@ impl<W> Backlogs<W> {
             let has_room =
                 listeners.len() < LISTENERS_MAX || listeners.contains_key(&poll.listener);
             if !is_closed && has_room {
-                listeners.insert(poll.listener, now + LISTENER_TIME);
+                listeners.insert(poll.listener, now + wait_of(poll) + LISTENER_GRACE_PERIOD);
             } else if has_all {
                 listeners.remove(&poll.listener);
             }
@@ -324,7 +328,7 @@ impl<W> Backlogs<W> {
         self.sweep_at = now + SWEEP_INTERVAL;
         self.may_answer = true;
         let ages = [
-            (Topic::Changes, LISTENER_TIME),
+            (Topic::Changes, CHANGE_AGE_MAX),
             (Topic::Messages, MESSAGE_AGE_MAX),
         ];
         for (topic, age_max) in ages {
@@ -412,6 +416,10 @@ impl<W> Backlogs<W> {
             generations,
         }
     }
+}
+
+fn wait_of(poll: &LongPoll) -> Duration {
+    Duration::from_millis(poll.wait_ms.into()).clamp(POLL_WAIT, POLL_WAIT_MAX)
 }
 
 /// Takes the items of several buckets in the order of their numbers, until they have this size in

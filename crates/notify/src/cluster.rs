@@ -12,7 +12,7 @@ use quorate_protocol::{
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout};
 
-/// The time for a request for notifications. A long poll waits for a second of it.
+/// The time for a request for notifications. It includes the wait of a long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the list of nodes is used. The shorter time applies if a node has a newer layout.
 const NODES_AGE_MAX: Duration = Duration::from_secs(10);

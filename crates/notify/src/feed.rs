@@ -82,6 +82,15 @@ impl Feed {
         topic: Topic,
         buckets: Vec<String>,
     ) -> (Feed, mpsc::Receiver<Report>) {
+        Feed::with_poll_wait(cluster, topic, buckets, POLL_WAIT)
+    }
+
+    pub(crate) fn with_poll_wait(
+        cluster: Arc<Cluster>,
+        topic: Topic,
+        buckets: Vec<String>,
+        wait: Duration,
+    ) -> (Feed, mpsc::Receiver<Report>) {
         let (reports, receiver) = mpsc::channel(1);
         let (sources, known) = watch::channel(BTreeMap::new());
         let poll = LongPoll {
@@ -90,6 +99,7 @@ impl Feed {
             buckets,
             position: None,
             age_ms: 0,
+            wait_ms: wait.as_millis() as u32,
         };
         let shared = Shared {
             cluster,

@@ -11,8 +11,8 @@ use crate::watches::Watch;
 impl Watch {
     /// Waits until the client `id` should repeat its request for the lock whose key this watches:
     /// when its predecessor has left, or after `busy.retry_after_ms`. A lost notification or a
-    /// failed watch only delays the client until then.
-    pub async fn wait_for_lock(&mut self, id: &str, busy: &LockBusy) {
+    /// failed watch only delays the client until then. Returns whether the predecessor has left.
+    pub async fn wait_for_lock(&mut self, id: &str, busy: &LockBusy) -> bool {
         let advanced = async {
             while let Some(predecessor) = &busy.predecessor
                 && let Ok(event) = self.next().await
@@ -23,7 +23,8 @@ impl Watch {
             }
             std::future::pending().await
         };
-        let _ = timeout(Duration::from_millis(busy.retry_after_ms.into()), advanced).await;
+        let retry_after = Duration::from_millis(busy.retry_after_ms.into());
+        timeout(retry_after, advanced).await.is_ok()
     }
 }
 

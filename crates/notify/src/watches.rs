@@ -14,6 +14,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::backlogs::{POLL_WAIT, POLL_WAIT_MAX};
 use crate::cluster::Cluster;
 use crate::cursor::{Cursor, Event};
 use crate::feed::{Feed, Report};
@@ -64,6 +65,7 @@ pub struct Watches {
     /// Lock order: this lock comes before that of a watcher.
     buckets: Mutex<BTreeMap<String, Bucket>>,
     next_client: AtomicU64,
+    poll_wait: Duration,
 }
 
 /// Sends the requests of all watchers, and has their clock.
@@ -256,6 +258,17 @@ impl Watches {
     /// [`Watches::watch`].
     #[must_use]
     pub fn new(cluster: Arc<Cluster>) -> Arc<Watches> {
+        Watches::with_poll_wait(cluster, POLL_WAIT)
+    }
+
+    /// Like [`Watches::new`], for lock waiters. They do not need a low [`Watch::age`], so their
+    /// long polls wait longer. Changes arrive just as fast.
+    #[must_use]
+    pub fn for_locks(cluster: Arc<Cluster>) -> Arc<Watches> {
+        Watches::with_poll_wait(cluster, POLL_WAIT_MAX)
+    }
+
+    fn with_poll_wait(cluster: Arc<Cluster>, poll_wait: Duration) -> Arc<Watches> {
         let reader = Reader {
             cluster,
             permits: Semaphore::new(REQUESTS_MAX),
@@ -265,6 +278,7 @@ impl Watches {
             reader: Arc::new(reader),
             buckets: Mutex::default(),
             next_client: AtomicU64::new(0),
+            poll_wait,
         })
     }
 
@@ -281,7 +295,12 @@ impl Watches {
         let mut buckets = lock(&self.buckets);
         let watched = buckets.entry(bucket.to_owned()).or_insert_with(|| {
             let cluster = Arc::clone(&self.reader.cluster);
-            let (feed, reports) = Feed::start(cluster, Topic::Changes, vec![bucket.to_owned()]);
+            let (feed, reports) = Feed::with_poll_wait(
+                cluster,
+                Topic::Changes,
+                vec![bucket.to_owned()],
+                self.poll_wait,
+            );
             Bucket {
                 feed,
                 keys: BTreeMap::new(),

@@ -61,6 +61,8 @@ pub struct LongPoll {
     /// For how many milliseconds the caller has been listening. Without a position in the present
     /// run of the node, it gets the messages of this time.
     pub age_ms: u64,
+    /// How long the node waits for notifications, in milliseconds. It clamps this to 1 to 3 s.
+    pub wait_ms: u32,
 }
 
 /// How far a listener has got in the notifications of one node.

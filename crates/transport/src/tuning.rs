@@ -15,10 +15,6 @@ const MIB: usize = 1024 * KIB;
 /// after a stall would first process outdated ones.
 const DATAGRAM_BUFFER: usize = 64 * KIB;
 
-/// The keep-alive interval and the idle timeout with [`Tuning::probes_on_demand`]. They only free
-/// the connections that the caller never probes.
-const SLOW_TIMERS: (Duration, Duration) = (Duration::from_secs(1_200), Duration::from_secs(3_600));
-
 /// The timers of a [`Tuning`] that depend on the distance between the peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
@@ -66,10 +62,10 @@ pub struct Tuning {
     /// `max_idle` to `max_idle + keep_alive`, and thus within a second. Shorter values drop peers
     /// that only wait for a slow disk or scheduler. The smaller value of both sides applies.
     pub max_idle: Duration,
-    /// Whether the caller detects dead peers itself, with [`Sender::ping`](crate::Sender::ping).
-    /// Default false. If true, QUIC pings only after 20 minutes, and times out after an hour. A
-    /// peer without this setting still applies its own two timers to the connection.
-    pub probes_on_demand: bool,
+    /// For a caller that detects dead peers itself, with [`Sender::ping`](crate::Sender::ping): a
+    /// long timeout that replaces `max_idle` on open connections. QUIC then pings only after a
+    /// third of it. Default `None`. The smaller timeout of both sides applies.
+    pub idle_timeout: Option<Duration>,
     /// The timeout of a dial, and of one peer's handshake at an acceptor. Default 3 s. A dial to an
     /// address where no process listens fails earlier, after `max_idle`.
     pub handshake_timeout: Duration,
@@ -126,7 +122,7 @@ impl Default for Tuning {
             initial_rtt: Timers::LAN.initial_rtt,
             keep_alive: Timers::LAN.keep_alive,
             max_idle: Timers::LAN.max_idle,
-            probes_on_demand: false,
+            idle_timeout: None,
             handshake_timeout: Duration::from_secs(3),
             max_handshakes: 64,
             max_frame: 128 * MIB,
@@ -151,10 +147,9 @@ pub(crate) enum Side {
 
 impl Tuning {
     pub(crate) fn transport(&self, side: Side) -> Arc<TransportConfig> {
-        let (keep_alive, max_idle) = if self.probes_on_demand {
-            SLOW_TIMERS
-        } else {
-            (self.keep_alive, self.max_idle)
+        let (keep_alive, max_idle) = match self.idle_timeout {
+            Some(timeout) => (timeout / 3, timeout),
+            None => (self.keep_alive, self.max_idle),
         };
         let mut config = TransportConfig::default();
         config

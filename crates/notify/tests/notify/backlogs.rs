@@ -58,6 +58,7 @@ impl Listener {
             buckets: buckets.iter().map(|&name| name.to_owned()).collect(),
             position: None,
             age_ms: 0,
+            wait_ms: 1_000,
         })
     }
 
@@ -90,6 +91,18 @@ fn texts(notifications: &Notifications) -> Vec<String> {
     let runs = notifications.items.iter();
     let texts = runs.flat_map(|(bucket, items)| items.iter().map(move |item| text(bucket, item)));
     texts.collect()
+}
+
+#[test]
+fn a_poll_waits_for_at_most_three_seconds_without_a_gap() {
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Changes, &["a"]));
+    listener.0.wait_ms = u32::MAX;
+    listener.poll(&mut node);
+    for _ in 0..2 {
+        listener.ask(&mut node);
+        assert!(node.wait(2).is_empty());
+        assert!(listener.take(node.wait(1)).gaps.is_empty());
+    }
 }
 
 #[test]

@@ -443,7 +443,8 @@ fn tuning(checked: &Checked) -> Tuning {
     let max_frame = max_frame(config);
     Tuning {
         level: Some(newest_level(levels())),
-        probes_on_demand: true,
+        // This only frees the connections that the driver never probes.
+        idle_timeout: Some(Duration::from_secs(3_600)),
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),
         max_queued: sizes.send_queue.min(2 * max_frame),

@@ -42,11 +42,14 @@ pub(crate) async fn on_lock(
         gateway.backend.check_reads(&bucket)?;
         let (mut watch, _account) = gateway.watch(&bucket, WatchTarget::Key(key.clone()));
         let wait = Duration::from_millis(params.wait_ms.into());
-        tokio::select! {
-            _ = timeout(wait, watch.wait_for_lock(id, busy)) => {}
-            Some(()) = Closing::wait(parts.extensions.get().cloned()) => {}
+        let has_advanced = tokio::select! {
+            result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
+            Some(()) = Closing::wait(parts.extensions.get().cloned()) => false,
+        };
+        // A lease that ends during the wait causes no notification.
+        if has_advanced || busy.retry_after_ms < params.wait_ms {
+            answer = gateway.ask(parts, &params, request).await?.0;
         }
-        answer = gateway.ask(parts, &params, request).await?.0;
     }
     respond(operation, &key, answer)
 }

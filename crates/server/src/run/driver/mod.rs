@@ -22,7 +22,6 @@ use quorate_node::{
     Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level,
 };
 use quorate_notify::Backlogs;
-use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
 use quorate_transport::{Endpoint, Timers};
@@ -571,7 +570,7 @@ impl Driver {
         self.input(Input::Drain);
         self.release_held_applies();
         for id in self.connections.clients().collect::<Vec<_>>() {
-            let _ = self.send_frame(id, Message::STOPPING.encode());
+            self.announce_shutdown(id);
         }
         self.update_readiness();
     }

@@ -43,6 +43,7 @@ fn poll() -> LongPoll {
         buckets: vec![text("b"), text("c")],
         position: Some(POSITION),
         age_ms: 1_000,
+        wait_ms: 1_000,
     }
 }
 

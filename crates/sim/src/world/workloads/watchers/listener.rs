@@ -181,6 +181,7 @@ impl Listener {
                     buckets: vec![self.bucket.clone()],
                     position,
                     age_ms: 0,
+                    wait_ms: 1_000,
                 }),
             });
             self.send(world, node, Purpose::LongPoll, Header::default(), request);

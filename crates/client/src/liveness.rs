@@ -1,0 +1,165 @@
+//! Dead peer detection on demand, as in RFC 3706.
+//!
+//! Each ping costs the node CPU time, so only an active connection is pinged often. It detects a
+//! dead node within one second, and an idle connection within five.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use quorate_protocol::{Action, Request};
+use quorate_transport::{Sender, Timers};
+
+/// The ping interval of an active connection. The detector counts time in these ticks, so a stall
+/// of this process does not count as silence of the node.
+const TICK: Duration = Timers::LAN.keep_alive;
+/// An idle connection is pinged after this much silence. Long polls return earlier.
+const IDLE_PING_INTERVAL: Duration = Duration::from_secs(4);
+/// How long a connection stays active after a write. If the next write went to a dead node, its
+/// outcome would be unknown. Other requests can be retried.
+const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(60);
+/// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
+const ROUND_TRIPS_MAX: u32 = 3;
+
+/// A node closes the connection of a client that has been silent for this long.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The requests that make a connection active.
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    pending: AtomicUsize,
+    /// Whether a write was sent since the last tick.
+    has_written: AtomicBool,
+}
+
+/// Keeps a connection active until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ActivityGuard(Arc<Activity>);
+
+impl Activity {
+    /// Records a request. Returns `None` for a long poll, which leaves the connection idle.
+    pub(crate) fn record(self: &Arc<Self>, request: &Request) -> Option<ActivityGuard> {
+        let is_idempotent = match request {
+            Request::Notify(notify) if !notify.publishes() => return None,
+            Request::Write(write) => {
+                let mut actions = write.keys.iter().map(|key| &key.action);
+                actions.all(|action| matches!(action, Action::Lock(_)))
+            }
+            _ => !request.is_write(),
+        };
+        if !is_idempotent {
+            self.has_written.store(true, Ordering::Relaxed);
+        }
+        self.pending.fetch_add(1, Ordering::Relaxed);
+        Some(ActivityGuard(Arc::clone(self)))
+    }
+}
+
+impl Drop for ActivityGuard {
+    fn drop(&mut self) {
+        self.0.pending.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Pings the node as needed, and closes the connection if the node stops responding.
+pub(crate) async fn monitor(sender: Sender, activity: Arc<Activity>) {
+    let mut detector = FailureDetector::default();
+    while tokio::time::timeout(TICK, sender.closed()).await.is_err() {
+        match detector.tick(&activity, sender.received_packets(), sender.rtt()) {
+            Step::Wait => {}
+            Step::Ping => sender.ping(),
+            Step::Close => sender.close("the node stopped responding"),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Wait,
+    Ping,
+    Close,
+}
+
+#[derive(Debug, Default)]
+struct FailureDetector {
+    packets: u64,
+    /// The time since the last received packet.
+    silence: Duration,
+    /// The time since the first ping in this silence.
+    unacknowledged: Duration,
+    /// The rest of [`ACTIVE_AFTER_WRITE`].
+    active_for: Duration,
+}
+
+impl FailureDetector {
+    /// `packets` is the number of packets that the connection has received.
+    fn tick(&mut self, activity: &Activity, packets: u64, rtt: Duration) -> Step {
+        self.silence += TICK;
+        self.active_for = self.active_for.saturating_sub(TICK);
+        if activity.has_written.swap(false, Ordering::Relaxed) {
+            self.active_for = ACTIVE_AFTER_WRITE;
+        }
+        if packets > self.packets {
+            self.packets = packets;
+            (self.silence, self.unacknowledged) = (Duration::ZERO, Duration::ZERO);
+        }
+        if self.unacknowledged >= Timers::LAN.max_idle.max(rtt * ROUND_TRIPS_MAX) {
+            return Step::Close;
+        }
+        let is_active = !self.active_for.is_zero() || activity.pending.load(Ordering::Relaxed) > 0;
+        if !is_active && self.unacknowledged.is_zero() && self.silence < IDLE_PING_INTERVAL {
+            return Step::Wait;
+        }
+        self.unacknowledged += TICK;
+        Step::Ping
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{KeyWrite, LockOperation, Write};
+
+    use super::*;
+
+    fn after(action: Action) -> Arc<Activity> {
+        let activity = Arc::<Activity>::default();
+        activity.record(&Request::Write(Write::one(KeyWrite::new("b", "k", action))));
+        activity
+    }
+
+    /// The pings in each of two minutes, to a node that acknowledges them.
+    fn pings_per_minute(activity: &Activity) -> [u64; 2] {
+        let (mut detector, mut packets) = (FailureDetector::default(), 0);
+        [(); 2].map(|()| {
+            let before = packets;
+            for _ in 0..300 {
+                let step = detector.tick(activity, packets, Duration::ZERO);
+                assert_ne!(step, Step::Close);
+                packets += u64::from(step == Step::Ping);
+            }
+            packets - before
+        })
+    }
+
+    fn detection_time(activity: &Activity, rtt: Duration) -> Duration {
+        let mut detector = FailureDetector::default();
+        let ticks = (1..100).find(|_| detector.tick(activity, 0, rtt) == Step::Close);
+        TICK * ticks.unwrap()
+    }
+
+    #[test]
+    fn only_a_recent_write_causes_frequent_pings() {
+        let renew = Action::Lock(LockOperation::Renew("id".to_owned()));
+        assert_eq!(pings_per_minute(&after(renew)), [14, 14]);
+        assert_eq!(pings_per_minute(&after(Action::Delete)), [300, 14]);
+    }
+
+    #[test]
+    fn a_pending_request_detects_a_dead_node_within_a_second() {
+        let (activity, second) = (Arc::<Activity>::default(), Duration::from_secs(1));
+        assert!(detection_time(&activity, Duration::ZERO) <= 5 * second);
+        let _pending = activity.record(&Request::Describe);
+        assert_eq!(detection_time(&activity, Duration::ZERO), second);
+        assert!(detection_time(&activity, second) > 3 * second);
+    }
+}
