@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_protocol::{Action, Request};
+use quorate_protocol::{Action, LockOperation, NotifyAction, NotifyRequest, Request};
 use quorate_transport::{Sender, Timers};
 
 /// The ping interval of an active connection. The detector counts time in these ticks, so a stall
@@ -20,6 +20,8 @@ const IDLE_PING_INTERVAL: Duration = Duration::from_secs(4);
 const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(60);
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
 const ROUND_TRIPS_MAX: u32 = 3;
+/// Only the polls of lock waiters wait longer than this.
+const WATCH_POLL_WAIT_MS: u32 = 1_000;
 
 /// A node closes the connection of a client that has been silent for this long.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,17 +39,23 @@ pub(crate) struct Activity {
 pub(crate) struct ActivityGuard(Arc<Activity>);
 
 impl Activity {
-    /// Records a request. Returns `None` for a long poll, which leaves the connection idle.
+    /// Records a request. A lock waiter retries all its requests, so they leave the connection
+    /// idle afterwards. Its long polls do not make the connection active at all, and return `None`.
     pub(crate) fn record(self: &Arc<Self>, request: &Request) -> Option<ActivityGuard> {
-        let is_idempotent = match request {
-            Request::Notify(notify) if !notify.publishes() => return None,
-            Request::Write(write) => {
-                let mut actions = write.keys.iter().map(|key| &key.action);
-                actions.all(|action| matches!(action, Action::Lock(_)))
-            }
+        let is_retried = match request {
+            Request::Notify(NotifyRequest {
+                action: NotifyAction::LongPoll(poll),
+                ..
+            }) if poll.wait_ms > WATCH_POLL_WAIT_MS => return None,
+            Request::Write(write) => write.keys.iter().all(|key| {
+                matches!(
+                    key.action,
+                    Action::Lock(LockOperation::Acquire { waits: true, .. })
+                )
+            }),
             _ => !request.is_write(),
         };
-        if !is_idempotent {
+        if !is_retried {
             self.has_written.store(true, Ordering::Relaxed);
         }
         self.pending.fetch_add(1, Ordering::Relaxed);
@@ -117,7 +125,7 @@ impl FailureDetector {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{KeyWrite, LockOperation, Write};
+    use quorate_protocol::{KeyWrite, LockClient, Write};
 
     use super::*;
 
@@ -149,8 +157,16 @@ mod tests {
 
     #[test]
     fn only_a_recent_write_causes_frequent_pings() {
-        let renew = Action::Lock(LockOperation::Renew("id".to_owned()));
-        assert_eq!(pings_per_minute(&after(renew)), [14, 14]);
+        let client = LockClient {
+            id: "id".to_owned(),
+            name: "name".to_owned(),
+            lease_ms: 1_000,
+        };
+        let wait = Action::Lock(LockOperation::Acquire {
+            client,
+            waits: true,
+        });
+        assert_eq!(pings_per_minute(&after(wait)), [14, 14]);
         assert_eq!(pings_per_minute(&after(Action::Delete)), [300, 14]);
     }
 

@@ -169,7 +169,7 @@ impl<W> Backlogs<W> {
     }
 
     /// Whether the backlogs are closed, and every listener has confirmed that it has all messages
-    /// or has timed out. This takes at most five seconds.
+    /// or has timed out. This takes at most three seconds.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let mut backlogs = self.backlogs[Topic::Messages as usize].values();
@@ -419,7 +419,13 @@ impl<W> Backlogs<W> {
 }
 
 fn wait_of(poll: &LongPoll) -> Duration {
-    Duration::from_millis(poll.wait_ms.into()).clamp(POLL_WAIT, POLL_WAIT_MAX)
+    match poll.topic {
+        Topic::Changes => {
+            Duration::from_millis(poll.wait_ms.into()).clamp(POLL_WAIT, POLL_WAIT_MAX)
+        }
+        // A shutdown waits for the listeners of messages.
+        Topic::Messages => POLL_WAIT,
+    }
 }
 
 /// Takes the items of several buckets in the order of their numbers, until they have this size in

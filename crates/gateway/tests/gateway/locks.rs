@@ -50,6 +50,7 @@ async fn a_request_waits_at_most_once_and_names_the_holder() {
         ("id=a&wait=0", u32::MAX, 1),
         ("id=a&wait=1ms", u32::MAX, 2),
         ("id=a&wait=1d", 1, 2),
+        ("id=a&wait=1ms", 1, 1),
     ] {
         let http = Http::new();
         http.store.script(busy(retry_after_ms));

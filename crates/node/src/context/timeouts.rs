@@ -5,8 +5,8 @@
 //! again, and never receive it in time.
 //!
 //! An answer that arrives after its timeout is dropped, but it shows how long the other node needs.
-//! The next requests to that node wait long enough, until its connection ends. Until then, an
-//! exchange that has timed out backs off, so that it does not queue copies of a large record.
+//! The next requests to that node wait long enough, until its connection ends. Before such an
+//! answer arrives, an exchange backs off, so that it does not queue copies of a large record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -36,7 +36,7 @@ impl Acceptor {
     }
 
     /// Each attempt to resume a large log may transfer its records. So the pause grows with the
-    /// log's age.
+    /// log's age: each attempt comes at about four times the age of the previous one.
     fn is_stalled(&self) -> bool {
         let backoff = (self.checks_since_proposal / 4 * 3).min(STALLED_AFTER_CHECKS_MAX);
         self.checks_since_vote > STALLED_AFTER_CHECKS

@@ -46,8 +46,9 @@ pub(crate) async fn on_lock(
             result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
             Some(()) = Closing::wait(parts.extensions.get().cloned()) => false,
         };
-        // A lease that ends during the wait causes no notification.
-        if has_advanced || busy.retry_after_ms < params.wait_ms {
+        // A client that waits for exactly its heartbeat interval is in a loop, and makes the next
+        // attempt itself. Omitting this one halves the attempts of an idle waiter.
+        if has_advanced || busy.retry_after_ms != params.wait_ms {
             answer = gateway.ask(parts, &params, request).await?.0;
         }
     }

@@ -169,7 +169,7 @@ impl Round {
     /// The backoff for the next round, once this one has succeeded (as in Karn's algorithm). A
     /// prompt vote for the last copy resets it: the link is fast, and earlier copies were lost.
     pub(super) fn silences_to_keep(&self, now: Time) -> u32 {
-        let is_prompt = now.since(self.sent_at) <= self.transfer_time(0);
+        let is_prompt = now.since(self.sent_at) <= AFTER_SILENCE.delay(0) + self.transfer_time(0);
         if is_prompt { 0 } else { self.silences }
     }
 

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use quorate_node::{Input, SmallMap};
+use quorate_protocol::Message;
 use quorate_ring::NodeId;
 use quorate_transport::{CloseReason, Identity, Sender};
 
@@ -177,7 +178,7 @@ impl Driver {
             let is_too_late = self.stop_deadline.is_some() && is_client(&direction);
             self.connections.insert(id, direction, sender);
             if is_too_late {
-                self.announce_shutdown(id);
+                let _ = self.send_frame(id, Message::STOPPING.encode());
             }
             if self.is_starting {
                 self.update_readiness();

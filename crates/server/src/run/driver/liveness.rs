@@ -5,7 +5,7 @@
 //! peer, while a request awaits its answer, and from a probe until the next packet of the peer. It
 //! is closed if the peer stays silent meanwhile.
 //!
-//! Clients monitor their own connections. A node probes them only when it stops.
+//! Clients monitor their own connections.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -168,14 +168,6 @@ impl Driver {
             self.liveness.track(id, &link.sender, since);
             link.sender.ping();
         }
-    }
-
-    /// Tells a client that this node stops. A dead client then does not delay the shutdown.
-    pub(super) fn announce_shutdown(&mut self, id: ConnectionId) {
-        if let Some(link) = self.connections.get(id) {
-            self.liveness.track(id, &link.sender, Instant::now());
-        }
-        let _ = self.send_frame(id, Message::STOPPING.encode());
     }
 
     /// Sends the keep-alives that are due, and closes the connections whose peers are silent.

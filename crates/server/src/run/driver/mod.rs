@@ -22,6 +22,7 @@ use quorate_node::{
     Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level,
 };
 use quorate_notify::Backlogs;
+use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
 use quorate_transport::{Endpoint, Timers};
@@ -570,7 +571,7 @@ impl Driver {
         self.input(Input::Drain);
         self.release_held_applies();
         for id in self.connections.clients().collect::<Vec<_>>() {
-            self.announce_shutdown(id);
+            let _ = self.send_frame(id, Message::STOPPING.encode());
         }
         self.update_readiness();
     }
