@@ -52,8 +52,13 @@ impl Cursor {
     /// Adds a client to a watcher. Its first values come from a check that begins after now.
     pub fn new(watcher: &mut Watcher, now: Duration) -> Cursor {
         watcher.check_soon(now);
+        Cursor::since(now)
+    }
+
+    /// A cursor whose first values include all changes before `time`.
+    pub(crate) fn since(time: Duration) -> Cursor {
         Cursor {
-            stage: Stage::Waiting(now),
+            stage: Stage::Waiting(time),
             version: 0,
             shown: BTreeMap::new(),
             name_bytes: 0,

@@ -292,6 +292,19 @@ impl Watches {
         target: Target,
         budget: impl Fn() -> B,
     ) -> Watch {
+        let mut watch = self.watch_cached(bucket, target, budget);
+        watch.cursor = watch.shared.input(|w| Cursor::new(w, self.reader.now()));
+        watch
+    }
+
+    /// Like [`Watches::watch`], but causes no read if the target is watched already. The first
+    /// values may then be stale.
+    pub fn watch_cached<B: Budget + 'static>(
+        self: &Arc<Self>,
+        bucket: &str,
+        target: Target,
+        budget: impl Fn() -> B,
+    ) -> Watch {
         let mut buckets = lock(&self.buckets);
         let watched = buckets.entry(bucket.to_owned()).or_insert_with(|| {
             let cluster = Arc::clone(&self.reader.cluster);
@@ -325,7 +338,7 @@ impl Watches {
             client,
             bucket: bucket.to_owned(),
             target,
-            cursor: shared.input(|watcher| Cursor::new(watcher, self.reader.now())),
+            cursor: Cursor::since(Duration::ZERO),
             progress: shared.progress.subscribe(),
             memory: Box::new(budget()),
             shared,

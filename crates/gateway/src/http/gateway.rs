@@ -134,6 +134,13 @@ impl Gateway {
         (self.watches.watch(bucket, target, budget), account)
     }
 
+    /// The same for a lock waiter, which has just read the lock.
+    pub(crate) fn watch_lock(&self, bucket: &str, target: Target) -> (Watch, Account) {
+        let account = self.accounts.of(&self.backend);
+        let budget = || account.budget(&self.backend, &self.quotas);
+        (self.watches.watch_cached(bucket, target, budget), account)
+    }
+
     /// A share of the memory for bodies, for the client of this request.
     pub(crate) fn share(&self, parts: &Parts) -> Share {
         self.in_flight

@@ -40,7 +40,7 @@ pub(crate) async fn on_lock(
         && params.wait_ms > 0
     {
         gateway.backend.check_reads(&bucket)?;
-        let (mut watch, _account) = gateway.watch(&bucket, WatchTarget::Key(key.clone()));
+        let (mut watch, _account) = gateway.watch_lock(&bucket, WatchTarget::Key(key.clone()));
         let wait = Duration::from_millis(params.wait_ms.into());
         let has_advanced = tokio::select! {
             result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
