@@ -266,6 +266,7 @@ impl NodeContext {
                 .filter(|node| self.is_in_own_region(**node)),
         );
         let idle = self.peers.len().saturating_sub(monitored.len()) as u32;
+        let is_member = self.layouts.nodes().contains(&self.config.me);
         let lifetime = REPORT_LIFETIME + 2 * idle * ROUND;
         let (mut delays, mut is_any_stable) = (Vec::new(), false);
         for (node, peer) in self.peers.iter_mut() {
@@ -280,6 +281,8 @@ impl NodeContext {
             if now.since(health.reported_at) > lifetime {
                 health.report = HealthReport::default();
             }
+            // A node that has left gets no more reports, and would avoid an owner forever.
+            peer.full.take_if(|_| !is_member);
         }
         delays.sort_unstable();
         let median = delays.get(delays.len().saturating_sub(1) / 2).copied();

@@ -19,7 +19,7 @@ fn monitored(c: &Cluster, at: usize) -> Vec<usize> {
         .collect()
 }
 
-fn is_report(e: &Envelope) -> bool {
+pub(crate) fn is_report(e: &Envelope) -> bool {
     matches!(
         e.as_maintenance(),
         Some(MaintenanceRequest::CommitReport(_))

@@ -6,6 +6,7 @@ use quorate_protocol::{Answer, BucketKind, Condition, PropertyChanges};
 
 use crate::harness::*;
 use crate::health::run_without_disks;
+use crate::idle_peers::is_report;
 
 const ONE_PER_REGION: &[&str] = &["ap", "eu", "us"];
 const TWO_PER_REGION: &[&str] = &["ap", "ap", "eu", "eu", "us", "us"];
@@ -81,4 +82,23 @@ fn wan_latency_and_one_slow_link_move_no_owner() {
         c.ask(2, get(KEY));
         assert_eq!((owner, c.recipients(is_forwarded)), (0, vec![0]));
     }
+}
+
+/// Otherwise its requests would move the ownership back and forth, and restart all leases.
+#[test]
+fn a_node_that_has_left_forgets_that_the_owner_had_a_full_disk() {
+    let mut c = Cluster::with_room(4, 0, calm()).with_bucket(linearizable(BucketKind::Register));
+    let [owner, second, third] = c.primaries(KEY);
+    let leaver = (0..4).find(|at| ![owner, second, third].contains(at));
+    let leaver = leaver.unwrap();
+    c.free_bytes(owner, 1);
+    c.run_for(3 * SECOND);
+    c.apply(second, layout_of(2, (0..4).filter(|at| *at != leaver), &[]));
+    c.free_bytes(owner, 1 << 40);
+    c.run_without(30 * SECOND, |e| e.goes(owner, leaver) && is_report(e));
+    c.wire.clear();
+    c.run_for(10 * SECOND);
+    c.ask(second, get(KEY));
+    c.ask(leaver, get(KEY));
+    assert_eq!(c.recipients(is_forwarded), [owner, owner]);
 }
