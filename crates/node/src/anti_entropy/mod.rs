@@ -18,6 +18,7 @@ pub(crate) mod catch_up;
 pub(crate) mod demand;
 pub(crate) mod exchange;
 pub(crate) mod handover;
+mod queue;
 pub(crate) mod reconcile;
 pub(crate) mod roots;
 pub(crate) mod routine;
@@ -35,10 +36,10 @@ use rand::Rng;
 use crate::anti_entropy::catch_up::CatchUp;
 use crate::anti_entropy::demand::Demand;
 use crate::anti_entropy::exchange::{Exchange, Step};
+use crate::anti_entropy::queue::ExchangeQueue;
 use crate::anti_entropy::roots::Roots;
 use crate::anti_entropy::routine::{Pair, Routine};
 use crate::context::NodeContext;
-use crate::context::jobs::round_robin;
 use crate::context::pending_requests::Purpose;
 use crate::context::reconcile::RETURNED_AT_ONCE;
 use crate::context::scheduler::Worker;
@@ -79,14 +80,14 @@ pub(crate) struct AntiEntropy {
     roots: Roots,
     routine: Routine,
     /// Exchanges to begin as soon as possible. The flag says whether the roots are known to differ.
-    urgent: SmallMap<(VnodeId, NodeId), bool>,
+    urgent: ExchangeQueue<bool>,
     /// When to look again for an urgent or requested exchange that can begin. `None` while none of
     /// them can.
     next_check_at: Option<Time>,
     /// Interrupted exchanges. One of them is repeated every [`AFTER_FAILURE`], and at once when any
     /// exchange succeeds. They are kept apart from the other exchanges, because the cause of an
     /// interruption may last, for example a full disk.
-    retries: BTreeSet<(VnodeId, NodeId)>,
+    retries: ExchangeQueue<()>,
     last_retry: Option<(VnodeId, NodeId)>,
     retry_at: Time,
     /// The node whose roots were compared last, and when to compare with the next one.
@@ -225,7 +226,7 @@ impl AntiEntropy {
         if self.retries.is_empty() {
             self.retry_at = now.after(AFTER_FAILURE);
         }
-        self.retries.insert(pair);
+        self.retries.insert(pair, ());
     }
 
     /// Makes the next retry begin at once. Call this when an exchange has succeeded, because the
@@ -245,8 +246,8 @@ impl AntiEntropy {
 
     /// Whether a vnode is to be compared with one of these nodes as soon as possible.
     pub(crate) fn is_due(&self, vnode: VnodeId, with: impl Fn(NodeId) -> bool) -> bool {
-        let mut due = self.urgent.keys().chain(&self.retries);
-        due.any(|(of, node)| *of == vnode && with(*node))
+        self.urgent.has_vnode(vnode, &with)
+            || self.retries.has_vnode(vnode, &with)
             || self.roots.is_due(vnode, &with)
             || self.catch_up.as_ref().is_some_and(|c| c.includes(with))
     }
@@ -307,7 +308,7 @@ impl AntiEntropy {
         }
         let pairs: BTreeSet<_> = cx.pairs().into_iter().collect();
         self.restart_comparisons(cx, &pairs);
-        self.urgent.retain(|pair, _| pairs.contains(pair));
+        self.urgent.retain(|pair| pairs.contains(pair));
         self.retries.retain(|pair| pairs.contains(pair));
         self.routine.retain(|pair| pairs.contains(&pair));
         cx.last_equal_at.retain(|pair, _| pairs.contains(pair));
@@ -356,7 +357,7 @@ impl AntiEntropy {
     fn compare_routinely(&mut self, cx: &mut NodeContext, peer: NodeId) {
         for pair @ (vnode, _) in cx.pairs().into_iter().filter(|(_, of)| *of == peer) {
             let is_scheduled = self.roots.contains(pair)
-                || self.urgent.contains_key(&pair)
+                || self.urgent.contains(&pair)
                 || self.retries.contains(&pair)
                 || self.under_way.get(&vnode).is_some_and(|of| of.peer == peer);
             if cx.may_be_behind(vnode) || cx.has_region_missed_writes(vnode, peer) {
@@ -374,7 +375,7 @@ impl AntiEntropy {
             let peers = self.peers_to_exchange(cx, vnode).into_iter();
             all.extend(peers.map(|peer| (vnode, peer)));
         }
-        self.urgent.retain(|pair, _| all.contains(pair));
+        self.urgent.retain(|pair| all.contains(pair));
         self.routine.retain(|pair| all.contains(&pair));
         self.roots.queue_all(all, which);
         self.check_soon(cx.now);
@@ -446,12 +447,8 @@ impl AntiEntropy {
         }
     }
 
-    /// The exchanges among `pairs` that could begin now.
-    fn startable<'a>(
-        &'a self,
-        cx: &'a NodeContext,
-        pairs: impl Iterator<Item = &'a (VnodeId, NodeId)> + 'a,
-    ) -> impl Iterator<Item = (VnodeId, NodeId)> + 'a {
+    /// The next exchange of a queue that could begin now, from the index `first` on.
+    fn startable<V>(&self, cx: &NodeContext, of: &ExchangeQueue<V>, first: usize) -> Option<Pair> {
         let under_way = &self.under_way;
         let mut with_peer: SmallMap<NodeId, usize> = SmallMap::new();
         for exchange in under_way.values() {
@@ -460,17 +457,15 @@ impl AntiEntropy {
         // The steps of many deferred exchanges would end after their timeouts.
         let routine_waits =
             cx.scheduler.defers(cx.now) && under_way.values().any(|exchange| exchange.is_routine);
-        let can_begin = move |(vnode, peer): &(VnodeId, NodeId)| {
-            // Replicas differ until each has merged the log. An exchange would resend its records.
-            let is_deferred = (routine_waits || cx.replica.has_slow_log(*vnode))
-                && self.routine.contains((*vnode, *peer));
-            cx.is_up(*peer)
-                && !is_deferred
-                && !cx.is_paused(*vnode)
-                && !under_way.contains_key(vnode)
-                && with_peer.get(peer).is_none_or(|n| *n < WITH_ONE_PEER_MAX)
+        let is_available = |peer: NodeId| {
+            cx.is_up(peer) && with_peer.get(&peer).is_none_or(|n| *n < WITH_ONE_PEER_MAX)
         };
-        pairs.copied().filter(can_begin)
+        of.find(first, is_available, |(vnode, peer)| {
+            // Replicas differ until each has merged the log. An exchange would resend its records.
+            let is_deferred = (routine_waits || cx.replica.has_slow_log(vnode))
+                && self.routine.contains((vnode, peer));
+            !is_deferred && !cx.is_paused(vnode) && !under_way.contains_key(&vnode)
+        })
     }
 
     /// A random urgent exchange that can begin. With a fixed order, all nodes would begin with the
@@ -481,9 +476,7 @@ impl AntiEntropy {
         }
         let count = self.urgent.len();
         let first = cx.rng.random_range(0..count);
-        let urgent = &self.urgent;
-        let round_robin = urgent.keys().skip(first).chain(urgent.keys().take(first));
-        self.startable(cx, round_robin).next()
+        self.startable(cx, &self.urgent, first)
     }
 
     /// Schedules the comparison of everything that this node shares with the next other node, if it
@@ -513,13 +506,11 @@ impl AntiEntropy {
         if self.retries.is_empty() || self.retry_at > now {
             return None;
         }
-        let retries = self.retries.iter().copied();
-        let retries: BTreeSet<_> = retries.filter(|(_, peer)| cx.is_up(*peer)).collect();
-        let startable = self.startable(cx, retries.iter()).collect();
-        let next = round_robin(&startable, self.last_retry.as_ref())
-            .next()
-            .copied();
-        self.retries = retries;
+        if self.retries.has_peer(|peer| !cx.is_up(peer)) {
+            self.retries.retain(|(_, peer)| cx.is_up(*peer));
+        }
+        let first = self.last_retry.map(|last| self.retries.index_after(last));
+        let next = self.startable(cx, &self.retries, first.unwrap_or(0));
         self.retry_at = now.after(AFTER_FAILURE);
         self.last_retry = next;
         next

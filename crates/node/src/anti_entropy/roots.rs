@@ -25,8 +25,8 @@ const AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// The comparisons of this node, at most one with each other node.
 #[derive(Debug, Default)]
 pub(crate) struct Roots {
-    /// The pairs to compare as soon as possible.
-    due: BTreeSet<(VnodeId, NodeId)>,
+    /// The vnodes to compare as soon as possible, by node.
+    due: SmallMap<NodeId, BTreeSet<VnodeId>>,
     /// The comparisons under way, by node.
     under_way: SmallMap<NodeId, Comparison>,
     /// When to try again after a failure.
@@ -36,6 +36,7 @@ pub(crate) struct Roots {
 #[derive(Debug)]
 struct Comparison {
     began: Time,
+    /// Ascending.
     vnodes: Vec<VnodeId>,
     answers: SmallMap<NodeId, Vec<Option<u128>>>,
 }
@@ -48,33 +49,45 @@ impl Roots {
         mut all: BTreeSet<(VnodeId, NodeId)>,
         which: impl Fn(VnodeId, NodeId) -> bool,
     ) {
-        all.retain(|pair| self.due.contains(pair) || which(pair.0, pair.1));
-        self.due = all;
+        all.retain(|pair| self.is_queued(*pair) || which(pair.0, pair.1));
+        self.due = SmallMap::new();
+        self.extend(all);
     }
 
     /// Schedules one pair.
     pub(crate) fn queue(&mut self, pair: Pair) {
-        self.due.insert(pair);
+        let (vnode, node) = pair;
+        self.due.entry(node).or_default().insert(vnode);
+    }
+
+    fn extend(&mut self, pairs: impl IntoIterator<Item = Pair>) {
+        pairs.into_iter().for_each(|pair| self.queue(pair));
+    }
+
+    fn is_queued(&self, pair: Pair) -> bool {
+        let (vnode, node) = pair;
+        self.due.get(&node).is_some_and(|due| due.contains(&vnode))
+    }
+
+    fn has_queued(&self) -> bool {
+        self.due.values().any(|due| !due.is_empty())
     }
 
     /// Whether a vnode is being compared with one of these nodes, or will be as soon as possible.
     pub(crate) fn is_due(&self, vnode: VnodeId, with: impl Fn(NodeId) -> bool) -> bool {
-        let mut under_way = self.under_way.iter();
-        self.due
-            .iter()
-            .any(|(of, node)| *of == vnode && with(*node))
-            || under_way.any(|(node, c)| with(*node) && c.vnodes.contains(&vnode))
+        let mut nodes = self.due.keys().chain(self.under_way.keys());
+        nodes.any(|node| self.contains((vnode, *node)) && with(*node))
     }
 
     /// Whether a pair is being compared, or will be as soon as possible.
     pub(crate) fn contains(&self, pair: Pair) -> bool {
         let (vnode, node) = pair;
         let under_way = self.under_way.get(&node);
-        self.due.contains(&pair) || under_way.is_some_and(|of| of.vnodes.contains(&vnode))
+        self.is_queued(pair) || under_way.is_some_and(|of| of.vnodes.binary_search(&vnode).is_ok())
     }
 
     pub(crate) fn retry_at(&self) -> Option<Time> {
-        self.retry_at.filter(|_| !self.due.is_empty())
+        self.retry_at.filter(|_| self.has_queued())
     }
 }
 
@@ -83,25 +96,18 @@ impl AntiEntropy {
     pub(crate) fn compare_roots(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         let roots = &mut self.roots;
-        roots.due.extend(self.routine.take_due(now));
-        if roots.due.is_empty() || roots.retry_at.is_some_and(|at| at > now) {
+        roots.extend(self.routine.take_due(now));
+        if !roots.has_queued() || roots.retry_at.is_some_and(|at| at > now) {
             return;
         }
         roots.retry_at = None;
-        let mut due: SmallMap<NodeId, Vec<VnodeId>> = SmallMap::new();
-        for (vnode, node) in std::mem::take(&mut roots.due) {
-            let vnodes = due.entry(node).or_default();
-            vnodes.push(vnode);
-        }
-        for (node, mut vnodes) in due {
-            let is_busy = self.roots.under_way.contains_key(&node);
-            let later = if cx.is_up(node) && !is_busy {
-                vnodes.split_off(vnodes.len().min(ROOTS_MAX))
-            } else {
-                std::mem::take(&mut vnodes)
-            };
-            let later = later.into_iter().map(|vnode| (vnode, node));
-            self.roots.due.extend(later);
+        let nodes = Vec::from_iter(roots.due.keys().copied());
+        for node in nodes {
+            if !cx.is_up(node) || self.roots.under_way.contains_key(&node) {
+                continue;
+            }
+            let due = self.roots.due.entry(node).or_default();
+            let mut vnodes = Vec::from_iter(std::iter::from_fn(|| due.pop_first()).take(ROOTS_MAX));
             vnodes.retain(|vnode| {
                 let is_exchanged = !cx.replica.is_complete(*vnode)
                     || cx.replica.is_to_compare_residual(*vnode, node)
@@ -193,7 +199,7 @@ impl AntiEntropy {
         cx.forget_requests(&Purpose::Roots(peer));
         let pairs = comparison.vnodes.into_iter().map(|vnode| (vnode, peer));
         let roots = &mut self.roots;
-        roots.due.extend(pairs);
+        roots.extend(pairs);
         roots.retry_at = Some(now.after(AFTER_FAILURE));
     }
 
@@ -209,9 +215,10 @@ impl AntiEntropy {
             cx.forget_requests(&Purpose::Roots(peer));
             let vnodes = comparison.vnodes.into_iter();
             let due = vnodes.map(|vnode| (vnode, peer));
-            self.roots.due.extend(due);
+            self.roots.extend(due);
         }
-        let due = &mut self.roots.due;
-        due.retain(|pair| pairs.contains(pair));
+        for (node, due) in &mut self.roots.due {
+            due.retain(|vnode| pairs.contains(&(*vnode, *node)));
+        }
     }
 }
