@@ -67,12 +67,6 @@ jobs:
       - run: scripts/quickstart --check
       - run: scripts/test
 
-  deny:
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v5
-      - uses: EmbarkStudios/cargo-deny-action@v2
-
   doc:
     runs-on: ubuntu-24.04
     steps:

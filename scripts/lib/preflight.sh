@@ -24,14 +24,17 @@ find_obstacles() {
         skip "needs user namespaces" small-disk package install clients kubernetes
     grep -qs ' lo$' /proc/net/if_inet6 || skip "needs IPv6" ipv6
     # Debian 12 has no packages of these programs.
-    has micromamba ||
-        skip "needs micromamba for its installation" lint/actionlint redis/valkey cross kubernetes
+    has micromamba || skip "needs micromamba for its installation" \
+        lint/actionlint redis/valkey cross kubernetes dependencies advisories
     if [ -z "$(last_release)" ] && compgen -G 'tests/releases/[0-9]*' >/dev/null &&
         [ "$(git rev-parse --is-shallow-repository 2>/dev/null)" != false ]; then
         skip "needs the whole history of git" update compatibility
     fi
     if will_run valkey-suite && ! scripts/checks/valkey-suite --fetch; then
         skip "needs Valkey's source: set VALKEY_SOURCE" valkey-suite
+    fi
+    if will_run advisories && ! scripts/checks/dependencies --fetch; then
+        skip "needs the RustSec database: set RUSTSEC_SOURCE" advisories
     fi
 }
 
