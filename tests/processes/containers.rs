@@ -24,6 +24,8 @@ fn prepare(cluster: &Cluster, node: u16) -> Command {
         .arg(cluster.dir().join("secret"))
         .arg(files(cluster, node))
         .arg(format!("--name=node-{node}"))
+        .arg("--client-dir")
+        .arg(cluster.dir().join(format!("memory-{node}")))
         .args(["--host=127.0.0.1", "--zone="]);
     prepare
 }
@@ -57,7 +59,13 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     // What the Secret contains.
     let (made, secret) = (cluster.dir().join("cluster"), cluster.dir().join("secret"));
     fs::create_dir(&secret).expect("a directory");
-    for file in ["layout.json", "ca/ca.pem", "ca/ca.key", "ca/secret"] {
+    for file in [
+        "layout.json",
+        "ca/ca.pem",
+        "ca/ca.key",
+        "ca/ca.conf",
+        "ca/secret",
+    ] {
         let name = file.rsplit('/').next().expect("a name");
         fs::copy(made.join(file), secret.join(name)).expect("a copy");
     }

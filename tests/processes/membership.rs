@@ -122,6 +122,10 @@ fn a_cluster_grows_and_shrinks_under_load() {
         }
         let version = begin_slowly(&cluster);
         kill(&mut cluster, 5);
+        // The nodes that leave reject requests after their grace period.
+        let from = recorder.at(Instant::now() + Duration::from_secs(20));
+        let to = u64::MAX;
+        outages.extend((1..=3).map(|node| Outage { node, from, to }));
         cluster.ok(&["cluster", "resume"]);
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),
@@ -171,7 +175,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
     // before they noticed.
     for op in failed {
         let is_of = |o: &Outage| op.start <= o.from + UNNOTICED_US && op.end >= o.from;
-        let kills = &outages[3..];
+        let kills = &outages[3..5];
         assert!(
             kills.iter().any(is_of),
             "{op:?} failed, but no node was killed at that time"
@@ -180,8 +184,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
 }
 
 /// A node is lost with its disk. A new node replaces it, and is bootstrapped from the remaining
-/// ones. Then the old node returns with its data. It learns that it is no longer a member, and
-/// forwards requests to the others.
+/// ones. Then the old node returns with its data. It learns only that it was removed.
 #[test]
 fn a_dead_node_is_replaced_by_a_new_one() {
     let mut cluster = Cluster::init_with_room(3, 1);
@@ -257,23 +260,8 @@ fn a_dead_node_is_replaced_by_a_new_one() {
 
     // The dead node returns.
     cluster.start_node(2);
-    assert!(
-        wait_until(BOUND, || cluster
-            .metric(2, "quorate_layout_version")
-            .is_some_and(|v| v == version as i64)),
-        "the node learns of the new layout"
-    );
-    for key in &keys {
-        let shown = client
-            .read(2, key, all)
-            .expect("node 2 forwards the request");
-        assert_eq!(shown.len(), 2, "{key}");
-    }
-    assert!(
-        wait_until(BOUND, || cluster.metric(2, "quorate_partitions_to_drop")
-            == Some(0)),
-        "it drops what it held"
-    );
+    crate::revocation::assert_removed(&cluster, 2);
+    assert_eq!(cluster.metric(2, "quorate_layout_version"), Some(1));
 }
 
 /// Changes of weights and zones do not interrupt requests, even requests that need every replica.

@@ -108,7 +108,7 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 #[test]
 fn protocol() {
     let layers = &[
-        "backoff codec fair_queue flow node_set lifecycle replica_sets",
+        "backoff codec fair_queue flow node_set lifecycle principal replica_sets",
         "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
          lock regions repair trace value",
         "bucket_group key_change",
@@ -265,7 +265,7 @@ fn server() {
     let layers = &["host levels", "config", "observe setup", "run", "dev"];
     assert_layers("server", &[], layers);
     let run = &[
-        "access event full_flows start_error",
+        "access event full_flows revocations start_error",
         "backend data_dir frontends host_sample peers",
         "backups supervision",
         "driver",

@@ -5,7 +5,7 @@
 //! are in one [`AccessTable`]. The cluster stores this table under a key of its system bucket
 //! ([`ACCESS_KEY`]), so it is replicated like any other value.
 //!
-//! This crate has no I/O, except for the [audit log](audit()). `server` reads the table every few
+//! This crate has no I/O, except for the [audit log](audit). `server` reads the table every few
 //! seconds and checks each request. `cli` changes the table.
 //!
 //! ```
@@ -24,14 +24,16 @@
 //! assert!(shop.check(&Request::Status).is_err());
 //! ```
 
-mod audit;
+pub mod audit;
 mod grant;
 mod needs;
+mod offenders;
+mod principals;
 mod role;
 mod table;
 
-pub use audit::audit;
 pub use grant::{BucketPattern, Grant};
+pub use offenders::Offenders;
 pub use role::Role;
 pub use table::{AccessTable, Credential, CredentialKind, Denied, TOKEN_PREFIX};
 
@@ -48,5 +50,5 @@ pub const OPERATOR: &str = "cli";
 /// These are the certificate of [`OPERATOR`], and that of the holder of the CA's key (`authority`).
 #[must_use]
 pub fn has_all_roles(certificate: &str) -> bool {
-    matches!(certificate, OPERATOR | "authority")
+    matches!(certificate, OPERATOR | quorate_protocol::AUTHORITY_NAME)
 }

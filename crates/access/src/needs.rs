@@ -55,6 +55,8 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
                 scope: Scope::AllBuckets,
             }];
         }
+        Request::Revocations => return vec![of_cluster(&[Role::Operator, Role::Metrics])],
+        Request::Revoke(_) => return vec![of_cluster(&[Role::Operator])],
         Request::Status | Request::Layouts => return vec![of_cluster(&[Role::Metrics])],
         Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) => {
             return vec![of_cluster(&[Role::Operator])];

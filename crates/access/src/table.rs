@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_protocol::{Header, Refusal, Request};
+use quorate_protocol::{Refusal, Request, Revocations};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -60,6 +60,9 @@ pub struct Credential {
     /// When it was revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_s: Option<u64>,
+    /// The enrollment of a certificate: see [`Revocations`]. 0 for a token.
+    #[serde(default)]
+    pub enrollment: u64,
 }
 
 impl Credential {
@@ -83,26 +86,6 @@ impl Credential {
     pub fn check(&self, request: &Request) -> Result<(), Refusal> {
         let mut needs = needs(request).into_iter();
         needs.try_for_each(|need| self.check_need(need))
-    }
-
-    /// Checks that the credential allows a request. If it is limited to some buckets, also notes
-    /// that in the header of a write, because that may add a bucket. The node then limits how many
-    /// names the client can use.
-    ///
-    /// # Errors
-    /// As [`Credential::check`].
-    pub fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
-        self.check(request)?;
-        if !request.is_write() {
-            return Ok(());
-        }
-        let patterns = self.grant.buckets.iter().cloned().map(String::from);
-        let patterns: Vec<String> = patterns.collect();
-        let is_limited = !patterns.is_empty() && !patterns.iter().any(|pattern| pattern == "*");
-        if is_limited {
-            header.limited_to = patterns;
-        }
-        Ok(())
     }
 
     /// Checks that the credential allows reading a node's metrics.
@@ -152,7 +135,7 @@ pub enum Denied {
     NotLoaded,
     /// The table does not contain it.
     Unknown,
-    /// It was revoked, at this time.
+    /// It was revoked, at this time. 0 if the time is unknown.
     Revoked(String, u64),
     /// It has expired, at this time.
     Expired(String, u64),
@@ -177,6 +160,7 @@ impl fmt::Display for Denied {
             Denied::Unknown => f.write_str(
                 "the cluster does not know it: `quorate access list` shows all credentials",
             ),
+            Denied::Revoked(name, 0) => write!(f, "'{name}' was revoked"),
             Denied::Revoked(name, at) => write!(f, "'{name}' was revoked at {}", time(at)),
             Denied::Expired(name, at) => write!(f, "'{name}' has expired at {}", time(at)),
         }
@@ -237,6 +221,12 @@ impl AccessTable {
                 self.credentials.insert(key, theirs);
                 continue;
             };
+            if theirs.enrollment != ours.enrollment {
+                if theirs.enrollment > ours.enrollment {
+                    *ours = theirs;
+                }
+                continue;
+            }
             let revoked_s = ours.revoked_s.into_iter().chain(theirs.revoked_s).min();
             // If two operators have issued a certificate with this name, every node must choose the
             // same entry.
@@ -245,6 +235,11 @@ impl AccessTable {
             }
             ours.revoked_s = revoked_s;
         }
+    }
+
+    /// All credentials, by token hash or certificate name.
+    pub(crate) fn entries(&self) -> &BTreeMap<String, Credential> {
+        &self.credentials
     }
 
     /// All credentials, sorted by name.
@@ -277,8 +272,8 @@ impl AccessTable {
     /// this expiry time.
     ///
     /// # Errors
-    /// As [`AccessTable::add_token`]. The name of a revoked certificate stays taken, because the
-    /// certificate would be valid again.
+    /// As [`AccessTable::add_token`]. The name of a revoked certificate needs
+    /// [`AccessTable::enroll_certificate`].
     pub fn add_certificate(
         &mut self,
         name: &str,
@@ -288,6 +283,30 @@ impl AccessTable {
     ) -> Result<(), String> {
         let kind = CredentialKind::Certificate;
         self.add(name.to_owned(), name, kind, grant, now_s, expires_s)
+    }
+
+    /// Like [`AccessTable::add_certificate`], for any enrollment. The entry of another enrollment
+    /// is replaced, so the caller must have revoked its certificates at the nodes.
+    ///
+    /// # Errors
+    /// As [`AccessTable::add_token`], or if this enrollment is revoked.
+    pub fn enroll_certificate(
+        &mut self,
+        name: &str,
+        enrollment: u64,
+        grant: Grant,
+        now_s: u64,
+        expires_s: Option<u64>,
+    ) -> Result<(), String> {
+        let mut next = self.clone();
+        next.credentials
+            .retain(|key, old| key != name || old.enrollment == enrollment);
+        next.add_certificate(name, grant, now_s, expires_s)?;
+        if let Some(added) = next.credentials.get_mut(name) {
+            added.enrollment = enrollment;
+        }
+        *self = next;
+        Ok(())
     }
 
     fn add(
@@ -351,6 +370,7 @@ impl AccessTable {
             created_s,
             expires_s,
             revoked_s: None,
+            enrollment: 0,
         };
         self.credentials.insert(key, credential);
         Ok(())
@@ -384,6 +404,49 @@ impl AccessTable {
             }
         }
         revoked
+    }
+
+    /// The revocations of all credentials with this name.
+    #[must_use]
+    pub fn revocations_of(&self, name: &str) -> Revocations {
+        let mut revoked = Revocations::default();
+        for (key, one) in self.credentials.iter().filter(|(_, one)| one.name == name) {
+            match one.kind {
+                CredentialKind::Token => revoked.revoke_token(key.clone()),
+                CredentialKind::Certificate => {
+                    revoked.revoke_client(key, one.enrollment.saturating_add(1));
+                }
+            }
+        }
+        revoked
+    }
+
+    /// Marks the credentials in the nodes' revocation list as revoked. The table lacks these marks
+    /// after it was overwritten or restored.
+    pub fn mark_revoked(&mut self, revoked: &Revocations, now_s: u64) {
+        for (key, one) in &mut self.credentials {
+            if revoked.tokens().contains(key) || one.enrollment < revoked.client(key) {
+                one.revoked_s.get_or_insert(now_s);
+            }
+        }
+    }
+
+    /// Like [`AccessTable::holder_of_token`], but also checks the node's revocation list.
+    ///
+    /// # Errors
+    /// As [`AccessTable::holder_of_token`].
+    pub fn authenticate(
+        &self,
+        token: &str,
+        revoked: &Revocations,
+        now_s: u64,
+    ) -> Result<&Credential, Denied> {
+        let key = hash(token);
+        let found = self.find(&key, CredentialKind::Token, now_s)?;
+        if revoked.tokens().contains(&key) {
+            return Err(Denied::Revoked(found.name.clone(), 0));
+        }
+        Ok(found)
     }
 
     /// The credential that a bearer token belongs to.
@@ -429,7 +492,7 @@ fn hash(token: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{Action, BucketAction, BucketRequest, Get, KeyWrite, Options, Write};
+    use quorate_protocol::{Action, Get, KeyWrite, Options, Write};
 
     use super::*;
     use crate::OPERATOR;
@@ -524,6 +587,12 @@ mod tests {
             .unwrap();
         let again = add(&mut table, Role::Write, years);
         assert!(again.unwrap_err().contains("valid again"));
+        let revoked = table.clone();
+        table
+            .enroll_certificate("ci", 1, grant(Role::Read), 6, None)
+            .unwrap();
+        table.merge(revoked);
+        assert!(table.holder_of_certificate("ci", 6).is_ok());
         for reserved in [OPERATOR, "authority", "", "a b"] {
             assert!(
                 table
@@ -644,28 +713,5 @@ mod tests {
             buckets: vec!["cart*".parse().unwrap()],
             ..grant(Role::Operator)
         }));
-    }
-
-    #[test]
-    fn changes_of_buckets_name_the_limits_of_the_credential() {
-        let limits = |buckets: &[&str], action| {
-            let mut table = AccessTable::default();
-            let grant = Grant {
-                buckets: buckets.iter().map(|b| b.parse().unwrap()).collect(),
-                ..grant(Role::Buckets)
-            };
-            let token = table.add_token("ci", grant, 1, None, [1; 32]).unwrap();
-            let request = Request::Bucket(BucketRequest {
-                bucket: "cart".to_owned(),
-                action,
-            });
-            let mut header = Header::default();
-            let ci = table.holder_of_token(&token, 1).unwrap();
-            ci.authorize(&mut header, &request).unwrap();
-            header.limited_to
-        };
-        assert_eq!(limits(&["cart*"], BucketAction::Drop), ["cart*"]);
-        assert!(limits(&[], BucketAction::Drop).is_empty());
-        assert!(limits(&["*"], BucketAction::Drop).is_empty());
     }
 }

@@ -1,7 +1,8 @@
 //! Sets up logging to standard error.
 
-use std::io::{IsTerminal, stderr};
+use std::io::{self, IsTerminal, Write, stderr};
 
+use quorate_access::TOKEN_PREFIX;
 use quorate_server::LogFormat;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt;
@@ -13,7 +14,7 @@ use crate::failure::Failure;
 /// Starts logging the events that match `filter`.
 pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
     let log = tracing_subscriber::registry().with(parse(filter)?);
-    let lines = fmt::layer().with_writer(stderr);
+    let lines = fmt::layer().with_writer(|| SanitizedStderr);
     match format {
         LogFormat::Text => log.with(lines.with_ansi(stderr().is_terminal())).init(),
         // Puts the message and its fields at the top level of the document, beside the time and the
@@ -24,6 +25,55 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Writes each event as one line without secrets. This also covers the events of libraries.
+struct SanitizedStderr;
+
+impl Write for SanitizedStderr {
+    /// The subscriber passes one whole event per call.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let line = redact(String::from_utf8_lossy(event).trim_end());
+        let line = line.replace('\n', "\\n").replace('\r', "\\r") + "\n";
+        stderr().write_all(line.as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        stderr().flush()
+    }
+}
+
+/// Removes tokens, which a client may send in the wrong place, and the user information and query
+/// of URLs, which may have passwords and signatures. Keeps quotes and escapes, so JSON stays valid.
+pub(crate) fn redact(text: &str) -> String {
+    let in_token = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let text = replace_after(text, TOKEN_PREFIX, in_token, |_| "***".to_owned());
+    let in_url = |c: char| !c.is_whitespace() && !matches!(c, '"' | '\\');
+    replace_after(&text, "://", in_url, |url| {
+        match (url.rfind('@'), url.find('?')) {
+            (None, None) => url.to_owned(),
+            (Some(at), None) => format!("***{}", &url[at..]),
+            (None, Some(query)) => format!("{}?***", &url[..query]),
+            (Some(_), Some(_)) => "***".to_owned(),
+        }
+    })
+}
+
+/// Replaces the run of matching characters after each `marker`.
+fn replace_after(
+    mut text: &str,
+    marker: &str,
+    matches: impl Fn(char) -> bool,
+    replace: impl Fn(&str) -> String,
+) -> String {
+    let mut result = String::with_capacity(text.len());
+    while let Some((before, after)) = text.split_once(marker) {
+        let end = after.find(|c: char| !matches(c)).unwrap_or(after.len());
+        result.extend([before, marker, replace(&after[..end]).as_str()]);
+        text = &after[end..];
+    }
+    result + text
 }
 
 /// Reads levels and directives, separated by commas. The parser of `Targets` accepts any word as
@@ -58,6 +108,19 @@ mod tests {
     use tracing_subscriber::filter::LevelFilter as Level;
 
     use super::*;
+
+    #[test]
+    fn tokens_and_the_secrets_of_urls_are_redacted() {
+        for (text, redacted) in [
+            ("/quorate-access-1.a-B_9/x", "/quorate-access-1.***/x"),
+            ("s3://id:se/cret@bucket/a b", "s3://***@bucket/a b"),
+            (r#""\"az://c?sig=x\"""#, r#""\"az://c?***\"""#),
+            ("http://user:a?b@host", "http://***"),
+            ("http://host/a and a@b?", "http://host/a and a@b?"),
+        ] {
+            assert_eq!(redact(text), redacted);
+        }
+    }
 
     #[test]
     fn a_filter_has_a_level_and_directives() {

@@ -174,7 +174,14 @@ fn run() -> Result<(), Failure> {
     if let Some(format) = cli.command.log_format() {
         logging::start(filter, format)?;
     }
-    cli.command.run(cli.output, filter)
+    let is_service = matches!(cli.command, Command::Server(_) | Command::Gateway(_));
+    let result = cli.command.run(cli.output, filter);
+    quorate_access::audit::flush();
+    match result {
+        // The final error of a service is part of its log.
+        Err(Failure::Failed(error)) if is_service => Err(Failure::Failed(logging::redact(&error))),
+        result => result,
+    }
 }
 
 fn main() -> ExitCode {

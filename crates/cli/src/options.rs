@@ -191,8 +191,8 @@ impl WriteArgs {
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct ValidityArgs {
     /// How long the certificate is valid, such as 90d; use it only if certificates are renewed, by
-    /// a node with `authority` or by a timer that runs `quorate certificates renew` [default: as
-    /// long as the CA, ten years]
+    /// a node with `authority` or by a timer that runs `quorate certificates renew` [default: the
+    /// cluster's certificate lifetime, which `init` sets to this value or to ten years]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     valid: Option<Duration>,
 
@@ -202,7 +202,7 @@ pub(crate) struct ValidityArgs {
 }
 
 impl ValidityArgs {
-    /// The validity. `None` means as long as the CA.
+    /// The validity. `None` means the cluster's certificate lifetime.
     ///
     /// # Errors
     /// If it is less than a day and `--short-lived` is not set. `3m` means three minutes. If a user

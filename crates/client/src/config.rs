@@ -73,7 +73,7 @@ fn is_enabled(setting: &bool) -> bool {
 #[serde(untagged)]
 #[non_exhaustive]
 pub enum Pem {
-    /// The path of the file.
+    /// The path of the file. A connected client reloads it within five seconds of a change.
     File(PathBuf),
     /// The text.
     Text(String),
@@ -262,6 +262,9 @@ impl ClientConfig {
                 "this is a node's configuration, and a client needs its own: name the \
                          client.toml that `quorate init` wrote"
                     .into()
+            } else if text.contains("PRIVATE KEY") {
+                // The full error quotes a line, which may have the key.
+                error.message().to_owned()
             } else {
                 error.to_string()
             })

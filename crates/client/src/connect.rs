@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_transport::{Endpoint, Tuning};
+use quorate_transport::{Endpoint, Reloader, Tuning};
 
 use crate::client::{Client, ClusterView, deadline};
 use crate::config::{ClientConfig, ConfigError};
@@ -123,7 +123,7 @@ impl Client {
     }
 }
 
-/// Opens a socket that dials with the credentials in `config`.
+/// Opens a socket that dials with the credentials in `config`, and reloads them if they change.
 pub(crate) fn transport(config: &ClientConfig) -> Result<Transport, Error> {
     let credentials = config.credentials();
     let credentials = credentials.map_err(|error| Error::Credentials {
@@ -136,9 +136,10 @@ pub(crate) fn transport(config: &ClientConfig) -> Result<Transport, Error> {
         ..Tuning::default()
     };
     let endpoint = Endpoint::dialler(&credentials, tuning);
-    Ok(Transport::Quic(endpoint.map_err(|error| {
-        Error::Socket {
-            reason: error.to_string(),
-        }
-    })?))
+    let endpoint = endpoint.map_err(|error| Error::Socket {
+        reason: error.to_string(),
+    })?;
+    let config = config.clone();
+    Reloader::new(move || config.read_pem()).spawn(&endpoint);
+    Ok(Transport::Quic(endpoint))
 }

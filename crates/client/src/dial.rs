@@ -113,7 +113,7 @@ pub(crate) async fn dial_endpoint(
         let Identity::Node(id) = *connection.peer() else {
             return Err(Unsent::permanent(format!("{address} is not a node")));
         };
-        let open = NodeConnection::new(connection);
+        let open = NodeConnection::new(connection, endpoint);
         let described = describe(&address.to_string(), &open).await?;
         return Ok((NodeId(id), open, described));
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_protocol::{Answer, Header, Refusal, Request, TIMEOUT_DEFAULT, Trace};
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout_at};
@@ -74,7 +73,7 @@ impl Client {
                     self.execute_in_session(session, request, timeout, trace)
                         .await
                 }
-                None => self.execute(request, timeout, trace, None).await,
+                None => self.execute(request, timeout, self.header(trace)).await,
             }
         };
         let mut explained = execution.instrument(span).await;
@@ -95,7 +94,7 @@ impl Client {
         trace: Option<Trace>,
     ) -> Explained<Answer> {
         let Some((bucket, key)) = request.target() else {
-            return self.execute(request, timeout, trace, None).await;
+            return self.execute(request, timeout, self.header(trace)).await;
         };
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
         let deadline = deadline(timeout);
@@ -103,8 +102,11 @@ impl Client {
         loop {
             let sent = session.of(&bucket, &key);
             let left = deadline.saturating_duration_since(Instant::now());
-            let seen = Some(sent.clone());
-            let mut explained = self.execute(request.clone(), Some(left), trace, seen).await;
+            let header = Header {
+                session: Some(sent.clone()),
+                ..self.header(trace)
+            };
+            let mut explained = self.execute(request.clone(), Some(left), header).await;
             explained.result = match explained.result {
                 Ok(Answer::InSession(answer)) => match answer.open() {
                     Ok((answer, seen)) => {
@@ -141,22 +143,24 @@ impl Client {
         self.shared.metrics.begin(request.name())
     }
 
-    /// Sends a request. `session` is what the client's session has seen of the key.
+    /// The header for a request of this client itself.
+    fn header(&self, trace: Option<Trace>) -> Header {
+        Header {
+            trace,
+            is_command: self.is_command,
+            ..Header::default()
+        }
+    }
+
+    /// Sends a request. Each attempt sets the layout version and the timeout of the header.
     pub(crate) async fn execute(
         &self,
         request: Request,
         timeout: Option<Duration>,
-        trace: Option<Trace>,
-        session: Option<Vec<Bytes>>,
+        header: Header,
     ) -> Explained<Answer> {
         let deadline = deadline(timeout);
         let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT);
-        let header = Header {
-            trace,
-            session,
-            is_command: self.is_command,
-            ..Header::default()
-        };
         let mut refreshed = 0;
         let mut failover = Failover::default();
         loop {

@@ -156,7 +156,7 @@ impl PendingRequest {
 }
 
 impl NodeConnection {
-    pub(crate) fn new(connection: Connection) -> Arc<Self> {
+    pub(crate) fn new(connection: Connection, endpoint: &Endpoint) -> Arc<Self> {
         let (sender, receiver) = connection.split();
         let waiting: PendingAnswers = Arc::new(Mutex::new(Some(HashMap::new())));
         let stats = Arc::new(PeerStats::new(sender.rtt()));
@@ -167,6 +167,7 @@ impl NodeConnection {
             waiting.clone(),
             is_stopping.clone(),
             stats.clone(),
+            endpoint.clone(),
         );
         tokio::spawn(reading);
         let activity = Arc::<Activity>::default();
@@ -274,6 +275,7 @@ async fn read(
     waiting: PendingAnswers,
     is_stopping: IsStopping,
     stats: Arc<PeerStats>,
+    endpoint: Endpoint,
 ) {
     while let Some(frames) = receiver.recv().await {
         stats.heard(Instant::now());
@@ -285,6 +287,9 @@ async fn read(
                 sender.close("a client accepts only answers");
                 break;
             };
+            if let (0, Answer::Revocations(revoked)) = (id, &answer) {
+                endpoint.revoke(&revoked.of_nodes());
+            }
             let mut waiting = waiting.lock().expect("no panic under this lock");
             let reply_to = waiting.as_mut().and_then(|waiting| waiting.remove(&id));
             if says_stopping {
@@ -454,6 +459,6 @@ impl Link {
         let layout = Arc::clone(&self.layout.lock().expect("no panic under this lock"));
         let address_of = |id| Some(layout.node(NodeId(id))?.quic.clone());
         let connection = endpoint.find(self.id, &self.address, address_of).await?;
-        Ok(NodeConnection::new(connection))
+        Ok(NodeConnection::new(connection, endpoint))
     }
 }

@@ -55,6 +55,7 @@ impl From<DialError> for Unsent {
             | DialError::WrongIdentity { .. } => true,
             DialError::PeerCertificate { .. }
             | DialError::OurCertificate { .. }
+            | DialError::Revoked { .. }
             | DialError::Version { .. }
             | DialError::Local { .. } => false,
         };

@@ -84,4 +84,6 @@ pub use shared::backend::{Backend, BoxFuture, Experiment, Origin, no_experiments
 pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
 pub use shared::listener::Listener;
+pub use shared::quotas::{Exceeded, Quotas};
+pub use shared::shares::{Share, Shares};
 pub use shared::tls::Tls;

@@ -94,6 +94,8 @@ pub enum Output {
     /// In this bucket, this key has changed on this node. The change may not be on disk yet. The
     /// node reports this only for the buckets of [`Node::listen_to`](crate::Node::listen_to).
     Changed(Arc<str>, String),
+    /// A request was rejected because this credential has reached its share of this resource.
+    LimitReached(String, &'static str),
 }
 
 /// A class of work that runs in steps between requests. The scheduler divides the thread among

@@ -8,12 +8,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter::Peekable;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_protocol::{
     Answer, BUCKET_BYTES_MAX, LongPoll, Notification, Notifications, NotifyAction,
     POLL_BUCKETS_MAX, Position, Refusal, Topic,
 };
+
+use crate::shares::{Account, Lease, Resource, Shares};
 
 /// The default memory for the notifications of a node, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
@@ -39,8 +42,6 @@ const ITERATION_BYTES: usize = 8 << 20;
 const COUNTS_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of listeners that a backlog knows. Further ones get its items nevertheless.
 const LISTENERS_MAX: usize = 1024;
-/// The maximum number of backlogs of each topic.
-const BACKLOGS_MAX: usize = 4096;
 
 /// The number of an item, and when it was added.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -50,14 +51,16 @@ struct Mark {
 }
 
 /// The latest items of one topic of one bucket.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Backlog {
+    /// The credential that has created the backlog pays for it and for its items.
+    lease: Lease,
     items: VecDeque<(Mark, Notification)>,
     bytes: usize,
     /// The latest item that the backlog has dropped, or may have missed.
     lost: Option<Mark>,
     /// The listeners, each with the time at which it stops counting.
-    listeners: BTreeMap<u64, Duration>,
+    listeners: BTreeMap<u64, (Duration, Lease)>,
 }
 
 impl Backlog {
@@ -72,7 +75,9 @@ impl Backlog {
             self.items.pop_front();
         }
         self.items.shrink_to(2 * self.items.len());
-        before - self.bytes
+        let dropped = before - self.bytes;
+        self.lease.owner_bytes().fetch_sub(dropped, Relaxed);
+        dropped
     }
 }
 
@@ -106,7 +111,8 @@ pub struct Backlogs<W> {
     /// The latest lost message of all backlogs that were removed.
     forgotten: Option<Mark>,
     /// The long polls that wait, each with its time of arrival.
-    polls: Vec<(W, LongPoll, Duration)>,
+    polls: Vec<(W, LongPoll, Duration, Lease)>,
+    shares: Shares,
     /// Publishers that are sent to another node once the listeners have all earlier messages.
     late_publishers: Vec<W>,
     answers: Vec<(W, Answer)>,
@@ -130,6 +136,7 @@ impl<W> Backlogs<W> {
             backlogs: Default::default(),
             forgotten: None,
             polls: Vec::new(),
+            shares: Shares::default(),
             late_publishers: Vec::new(),
             answers: Vec::new(),
             may_answer: false,
@@ -142,15 +149,33 @@ impl<W> Backlogs<W> {
 
     /// Takes a request. [`Backlogs::answers`] returns its answer, now or later.
     pub fn ask(&mut self, now: Duration, waiter: W, action: NotifyAction) {
+        self.ask_as(now, None, waiter, action);
+    }
+
+    /// Like [`Backlogs::ask`], within the share of a credential. Returns whether the request is
+    /// rejected because that share is exhausted.
+    pub fn ask_as(
+        &mut self,
+        now: Duration,
+        credential: Option<&str>,
+        waiter: W,
+        action: NotifyAction,
+    ) -> bool {
+        let mut account = self.shares.account(credential);
+        self.handle(now, &mut account, waiter, action);
+        account.is_exhausted
+    }
+
+    fn handle(&mut self, now: Duration, account: &mut Account, waiter: W, action: NotifyAction) {
         let answer = match action {
-            NotifyAction::LongPoll(poll) => match self.listen(now, &poll) {
-                Ok(()) => return self.polls.push((waiter, poll, now)),
+            NotifyAction::LongPoll(poll) => match self.listen(now, account, &poll) {
+                Ok(lease) => return self.polls.push((waiter, poll, now, lease)),
                 Err(refusal) => Answer::Refused(refusal),
             },
             // The next message of this publisher must not overtake its earlier ones.
             NotifyAction::Append(..) if self.is_closed => return self.late_publishers.push(waiter),
             NotifyAction::Append(bucket, item) => self
-                .append(now, &bucket, item)
+                .append(now, account, &bucket, item)
                 .map_or_else(Answer::Refused, Answer::Appended),
         };
         self.answers.push((waiter, answer));
@@ -204,11 +229,11 @@ impl<W> Backlogs<W> {
         }
         if std::mem::take(&mut self.may_answer) {
             let mut bytes = 0;
-            for (waiter, poll, at) in std::mem::take(&mut self.polls) {
+            for (waiter, poll, at, lease) in std::mem::take(&mut self.polls) {
                 let is_due = now >= at + wait_of(&poll) || self.has_answer(&poll);
                 if !is_due || bytes >= ITERATION_BYTES {
                     self.may_answer |= is_due;
-                    self.polls.push((waiter, poll, at));
+                    self.polls.push((waiter, poll, at, lease));
                     continue;
                 }
                 let generations = poll.buckets.iter().map(|b| u64::from(generation_of(b)));
@@ -234,6 +259,7 @@ impl<W> Backlogs<W> {
     fn backlog(
         &mut self,
         now: Duration,
+        account: &mut Account,
         topic: Topic,
         bucket: &str,
     ) -> Result<&mut Backlog, Refusal> {
@@ -247,9 +273,16 @@ impl<W> Backlogs<W> {
             return Err(Refusal::Malformed(why));
         }
         let backlogs = &mut self.backlogs[topic as usize];
-        if !backlogs.contains_key(bucket) && backlogs.len() < BACKLOGS_MAX {
-            let backlog = backlogs.entry(bucket.to_owned()).or_default();
-            backlog.lost = self.forgotten;
+        if !backlogs.contains_key(bucket)
+            && let Some(lease) = account.lease(topic, Resource::Backlogs, 1)
+        {
+            let backlog = backlogs.entry(bucket.to_owned()).or_insert(Backlog {
+                lease,
+                items: VecDeque::new(),
+                bytes: 0,
+                lost: self.forgotten,
+                listeners: BTreeMap::new(),
+            });
             if topic == Topic::Changes {
                 // One number stands for all changes that were not recorded.
                 let number = self.next;
@@ -261,30 +294,48 @@ impl<W> Backlogs<W> {
         backlogs.get_mut(bucket).ok_or(Refusal::Overloaded)
     }
 
-    fn listen(&mut self, now: Duration, poll: &LongPoll) -> Result<(), Refusal> {
+    /// Registers the listener of a long poll. Returns the lease with which the poll waits.
+    fn listen(
+        &mut self,
+        now: Duration,
+        account: &mut Account,
+        poll: &LongPoll,
+    ) -> Result<Lease, Refusal> {
         if poll.buckets.len() > POLL_BUCKETS_MAX {
             let why = format!("a long poll has at most {POLL_BUCKETS_MAX} buckets");
             return Err(Refusal::Malformed(why));
         }
+        let waiting = account.lease(poll.topic, Resource::Polls, poll.buckets.len().max(1));
+        let waiting = waiting.ok_or(Refusal::Overloaded)?;
+        let until = now + wait_of(poll) + LISTENER_GRACE_PERIOD;
         let is_closed = self.is_closed;
         let has_all = poll.position.is_some_and(|p| p.run == self.run && p.is_end);
         for bucket in &poll.buckets {
-            let listeners = &mut self.backlog(now, poll.topic, bucket)?.listeners;
+            let listeners = &mut self.backlog(now, account, poll.topic, bucket)?.listeners;
             let has_room =
                 listeners.len() < LISTENERS_MAX || listeners.contains_key(&poll.listener);
             if !is_closed && has_room {
-                listeners.insert(poll.listener, now + wait_of(poll) + LISTENER_GRACE_PERIOD);
+                let renewed = listeners.remove(&poll.listener).map(|(_, lease)| lease);
+                let lease = renewed.or_else(|| account.lease(poll.topic, Resource::Listeners, 1));
+                listeners.insert(poll.listener, (until, lease.ok_or(Refusal::Overloaded)?));
             } else if has_all {
                 listeners.remove(&poll.listener);
             }
         }
         self.may_answer |= self.has_answer(poll);
-        Ok(())
+        Ok(waiting)
     }
 
     /// Adds an item that a frontend has sent. Returns the number of listeners.
-    fn append(&mut self, now: Duration, bucket: &str, item: Notification) -> Result<u32, Refusal> {
-        let listeners = self.backlog(now, Topic::Messages, bucket)?.listeners.len();
+    fn append(
+        &mut self,
+        now: Duration,
+        account: &mut Account,
+        bucket: &str,
+        item: Notification,
+    ) -> Result<u32, Refusal> {
+        let backlog = self.backlog(now, account, Topic::Messages, bucket)?;
+        let listeners = backlog.listeners.len();
         // An item must fit into the half that a full backlog keeps.
         let limit = match item {
             Notification::Changed(_) => {
@@ -304,10 +355,12 @@ impl<W> Backlogs<W> {
     }
 
     fn push(&mut self, now: Duration, topic: Topic, bucket: &str, item: Notification) {
-        // The largest backlog makes room, so that a busy bucket causes no gap in a quiet one.
+        // The credential with the most bytes makes room in its largest backlog, so that neither a
+        // busy credential nor a busy bucket causes a gap for a quiet one.
+        let size = |of: &&mut Backlog| (of.lease.owner_bytes().load(Relaxed), of.bytes);
         while self.stats.bytes + item.bytes() > self.bytes_max {
             let backlogs = self.backlogs.iter_mut().flat_map(BTreeMap::values_mut);
-            let Some(largest) = backlogs.filter(|r| r.bytes > 0).max_by_key(|r| r.bytes) else {
+            let Some(largest) = backlogs.filter(|r| r.bytes > 0).max_by_key(size) else {
                 break;
             };
             let half = largest.bytes / 2;
@@ -317,6 +370,7 @@ impl<W> Backlogs<W> {
             let number = self.next;
             self.next += 1;
             backlog.bytes += item.bytes();
+            backlog.lease.owner_bytes().fetch_add(item.bytes(), Relaxed);
             self.stats.bytes += item.bytes();
             backlog.items.push_back((Mark { number, at: now }, item));
             self.may_answer = true;
@@ -326,6 +380,7 @@ impl<W> Backlogs<W> {
     /// Drops old items and listeners, and the backlogs that are not needed any more.
     fn sweep(&mut self, now: Duration) {
         self.sweep_at = now + SWEEP_INTERVAL;
+        self.shares.sweep();
         self.may_answer = true;
         let ages = [
             (Topic::Changes, CHANGE_AGE_MAX),
@@ -333,7 +388,7 @@ impl<W> Backlogs<W> {
         ];
         for (topic, age_max) in ages {
             self.backlogs[topic as usize].retain(|_, backlog| {
-                backlog.listeners.retain(|_, until| *until > now);
+                backlog.listeners.retain(|_, (until, _)| *until > now);
                 let is_needed = topic == Topic::Messages || !backlog.listeners.is_empty();
                 self.stats.bytes -=
                     backlog.drop_while(|_, mark| !is_needed || mark.at + age_max < now);

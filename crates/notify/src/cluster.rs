@@ -64,9 +64,18 @@ impl Cluster {
 
     /// Asks one node for notifications, or gives it an item. This takes at most four seconds.
     pub async fn ask_node(&self, node: NodeId, action: NotifyAction) -> Answer {
+        self.ask_node_with(Header::default(), node, action).await
+    }
+
+    pub(crate) async fn ask_node_with(
+        &self,
+        header: Header,
+        node: NodeId,
+        action: NotifyAction,
+    ) -> Answer {
         let request = Request::Notify(NotifyRequest { node, action });
         let unknown = Answer::QuorumTimeout(QuorumTimeout::unanswered(true, request.is_write()));
-        let asking = self.ask(Header::default(), request);
+        let asking = self.ask(header, request);
         timeout(REQUEST_TIMEOUT, asking).await.unwrap_or(unknown)
     }
 

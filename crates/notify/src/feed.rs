@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketRequest, Header, LongPoll, Notification, NotifyAction, Refusal,
-    Request, Topic,
+    Answer, BucketAction, BucketRequest, Header, LongPoll, Notification, NotifyAction, Principal,
+    Refusal, Request, Topic,
 };
 use quorate_ring::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::Task;
 use crate::backlogs::POLL_WAIT;
 use crate::cluster::{Cluster, Nodes};
+use crate::{Task, lock};
 
 /// How often the feed looks whether the list of nodes has changed.
 const NODES_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,8 +56,42 @@ struct Source {
     heard_at: Option<Instant>,
 }
 
+/// The credentials whose clients share a feed. One of them pays for each long poll.
+#[derive(Debug, Default)]
+pub(crate) struct Payers(Mutex<Vec<Weak<str>>>);
+
+impl Payers {
+    /// Adds a credential until the result is dropped.
+    pub(crate) fn add(&self, credential: &str) -> Arc<str> {
+        let mut all = lock(&self.0);
+        let mut names = all.iter().filter_map(Weak::upgrade);
+        if let Some(known) = names.find(|name| **name == *credential) {
+            return known;
+        }
+        let name: Arc<str> = Arc::from(credential);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&name));
+        name
+    }
+
+    /// The header for a poll. After each failed poll, the next credential pays, so that one with an
+    /// exhausted share does not stall the others.
+    fn header(&self, failures: usize) -> Header {
+        let names = Vec::from_iter(lock(&self.0).iter().filter_map(Weak::upgrade));
+        let payer = failures.checked_rem(names.len()).map(|index| Principal {
+            name: names[index].to_string(),
+            ..Principal::default()
+        });
+        Header {
+            principals: Vec::from_iter(payer),
+            ..Header::default()
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Shared {
+    payers: Arc<Payers>,
     cluster: Arc<Cluster>,
     /// The first poll.
     poll: LongPoll,
@@ -82,7 +116,7 @@ impl Feed {
         topic: Topic,
         buckets: Vec<String>,
     ) -> (Feed, mpsc::Receiver<Report>) {
-        Feed::with_poll_wait(cluster, topic, buckets, POLL_WAIT)
+        Feed::with_poll_wait(cluster, topic, buckets, POLL_WAIT, Arc::default())
     }
 
     pub(crate) fn with_poll_wait(
@@ -90,6 +124,7 @@ impl Feed {
         topic: Topic,
         buckets: Vec<String>,
         wait: Duration,
+        payers: Arc<Payers>,
     ) -> (Feed, mpsc::Receiver<Report>) {
         let (reports, receiver) = mpsc::channel(1);
         let (sources, known) = watch::channel(BTreeMap::new());
@@ -102,6 +137,7 @@ impl Feed {
             wait_ms: wait.as_millis() as u32,
         };
         let shared = Shared {
+            payers,
             cluster,
             poll,
             began: Instant::now(),
@@ -197,11 +233,13 @@ impl Shared {
 
     async fn poll_node(self: Arc<Self>, node: NodeId) {
         let mut poll = self.poll.clone();
-        let mut last = None;
+        let (mut last, mut failures) = (None, 0);
         loop {
             let sent_at = Instant::now();
             poll.age_ms = self.began.elapsed().as_millis() as u64;
-            let (view, pause) = self.poll_once(node, &mut poll).await;
+            let header = self.payers.header(failures);
+            let (view, pause) = self.poll_once(header, node, &mut poll).await;
+            failures += usize::from(view.is_none());
             if last.is_some() && view != last {
                 self.report(Report::ClusterChanged).await;
             }
@@ -236,11 +274,12 @@ impl Shared {
     /// unless the node is down or closed, and the pause before the next poll.
     async fn poll_once(
         &self,
+        header: Header,
         node: NodeId,
         poll: &mut LongPoll,
     ) -> (Option<View>, Option<Duration>) {
         let action = NotifyAction::LongPoll(poll.clone());
-        let notifications = match self.cluster.ask_node(node, action).await {
+        let notifications = match self.cluster.ask_node_with(header, node, action).await {
             Answer::Notifications(notifications) => notifications,
             // The node keeps no notifications, or will refuse again for another reason.
             Answer::Refused(why) if why != Refusal::NO_NODE => return (None, Some(POLL_WAIT)),
@@ -267,5 +306,21 @@ impl Shared {
     async fn report(&self, report: Report) {
         // Without a receiver, the feed is about to be dropped.
         let _ = self.reports.send(report).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_credential_pays_after_a_failed_poll() {
+        let payers = Payers::default();
+        assert!(payers.header(0).principals.is_empty());
+        let [first, again, _other] = ["a", "a", "b"].map(|name| payers.add(name));
+        let payer = |failures: usize| payers.header(failures).principals.remove(0).name;
+        assert_eq!([0, 1, 2].map(payer), ["a", "b", "a"]);
+        drop((first, again));
+        assert_eq!(payer(0), "b");
     }
 }

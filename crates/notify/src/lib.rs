@@ -31,6 +31,7 @@ mod cursor;
 mod feed;
 mod lock;
 mod reads;
+mod shares;
 mod target;
 mod throttle;
 mod watcher;

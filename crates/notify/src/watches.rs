@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::backlogs::{POLL_WAIT, POLL_WAIT_MAX};
 use crate::cluster::Cluster;
 use crate::cursor::{Cursor, Event};
-use crate::feed::{Feed, Report};
+use crate::feed::{Feed, Payers, Report};
 use crate::reads::{BACKOFF, found_in_session};
 use crate::target::{Target, WatchError};
 use crate::throttle::Throttle;
@@ -50,6 +50,11 @@ pub trait Budget: Debug + Send + Sync {
     /// Charges the bytes of an answer.
     fn charge(&self, _bytes: usize) {}
 
+    /// The name of the client's credential, to which nodes charge the long polls.
+    fn credential(&self) -> Option<Arc<str>> {
+        None
+    }
+
     /// The throttle for the client's requests.
     fn throttle(&self) -> Option<&Arc<Throttle>> {
         None
@@ -80,6 +85,7 @@ struct Reader {
 #[derive(Debug)]
 struct Bucket {
     feed: Feed,
+    feed_payers: Arc<Payers>,
     keys: BTreeMap<String, Running>,
     prefixes: BTreeMap<String, Running>,
     _task: Task,
@@ -306,6 +312,11 @@ impl Watches {
         budget: impl Fn() -> B,
     ) -> Watch {
         let mut buckets = lock(&self.buckets);
+        // A new feed must have its payer before its first poll.
+        let memory = Box::new(budget());
+        let feed_payers = buckets.get(bucket).map(|b| Arc::clone(&b.feed_payers));
+        let feed_payers = feed_payers.unwrap_or_default();
+        let _feed_payer = memory.credential().map(|name| feed_payers.add(&name));
         let watched = buckets.entry(bucket.to_owned()).or_insert_with(|| {
             let cluster = Arc::clone(&self.reader.cluster);
             let (feed, reports) = Feed::with_poll_wait(
@@ -313,9 +324,11 @@ impl Watches {
                 Topic::Changes,
                 vec![bucket.to_owned()],
                 self.poll_wait,
+                Arc::clone(&feed_payers),
             );
             Bucket {
                 feed,
+                feed_payers,
                 keys: BTreeMap::new(),
                 prefixes: BTreeMap::new(),
                 _task: Task::spawn(Arc::clone(self).pass_on(bucket.to_owned(), reports)),
@@ -340,7 +353,8 @@ impl Watches {
             target,
             cursor: Cursor::since(Duration::ZERO),
             progress: shared.progress.subscribe(),
-            memory: Box::new(budget()),
+            memory,
+            _feed_payer,
             shared,
         }
     }
@@ -416,6 +430,7 @@ pub struct Watch {
     cursor: Cursor,
     progress: watch::Receiver<Option<WatchError>>,
     memory: Box<dyn Budget>,
+    _feed_payer: Option<Arc<str>>,
 }
 
 impl Watch {

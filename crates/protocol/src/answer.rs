@@ -17,6 +17,7 @@ use crate::notify::Notifications;
 use crate::quorum_timeout::{QuorumCause, QuorumTimeout};
 use crate::regions::{Named, RegionReplicas};
 use crate::repair::Repaired;
+use crate::revocations::Revocations;
 
 /// The answer about one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -104,6 +105,8 @@ pub enum Answer {
     },
     /// The result of an operation on a lock.
     Lock(LockOutcome),
+    /// Revoked tokens and certificates. Nodes also send this unasked, with the request id 0.
+    Revocations(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
 }
 
 /// An answer inside another answer. It is encoded separately, so that messages do not nest. A peer
@@ -285,6 +288,7 @@ impl Answer {
             Answer::Notifications(_) => "Notifications",
             Answer::Appended(_) => "Appended",
             Answer::Lock(_) => "Lock",
+            Answer::Revocations(_) => "Revocations",
             Answer::Refused(_) => "Refused",
             Answer::QuorumTimeout(_) => "QuorumTimeout",
         }

@@ -47,6 +47,16 @@ pub(crate) fn in_session() -> impl Strategy<Value = Box<InSession>> {
     (any::<KeyAnswer>(), bytes()).prop_map(|(answer, seen)| InSession::new(&answer.into(), seen))
 }
 
+pub(crate) fn revocations() -> impl Strategy<Value = Box<Revocations>> {
+    any::<(u64, String, u64)>().prop_map(|(id, name, below)| {
+        let mut all = Revocations::default();
+        all.revoke_node(NodeId(id), below);
+        all.revoke_client(&name, below);
+        all.revoke_token(name);
+        Box::new(all)
+    })
+}
+
 pub(crate) fn partition() -> impl Strategy<Value = Partition> {
     any::<u16>().prop_map(Partition)
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::bucket_group::BucketGroup;
 use crate::certificate_times::CertificateTimes;
-use crate::overload::Overload;
+use crate::overload::{Offender, Overload};
 use crate::redis_traffic::RedisTraffic;
 use crate::regions::RegionLink;
 use crate::repair::MaintenanceStatus;
@@ -317,6 +317,9 @@ pub struct Traffic {
     /// decides what is slow.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub slow: Vec<SlowReport>,
+    /// The clients that reached a limit in the last minute, the most frequent first.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub offenders: Vec<Offender>,
     /// What Redis clients do. Absent if the node has no Redis frontend. Their requests to the store
     /// also count in the other numbers.
     #[serde(skip_serializing_if = "Option::is_none", default)]

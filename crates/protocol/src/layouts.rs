@@ -331,6 +331,10 @@ pub struct ApplyLayout {
     /// no majority of the nodes is left to choose the layout. In that case, all nodes that are not
     /// dead choose it.
     pub accept_loss: bool,
+    /// Whether to proceed even if the numeric quorum of a bucket exceeds its new number of
+    /// replicas. With `accept_loss`, a bucket may also lose its last region. It is then read-only,
+    /// and the change completes once the bucket is dropped.
+    pub override_buckets: bool,
     /// The level to which the cluster rises. Everything else must stay as it is. `None` keeps the
     /// level.
     pub level: Option<u32>,

@@ -36,6 +36,7 @@ mod notify;
 mod openapi;
 mod options;
 mod overload;
+mod principal;
 mod quorum;
 mod quorum_timeout;
 mod redis_traffic;
@@ -44,6 +45,7 @@ mod repair;
 mod replica_sets;
 mod request;
 mod retry;
+mod revocations;
 mod trace;
 mod value;
 mod write;
@@ -112,7 +114,8 @@ pub use notify::{
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
 pub use options::Options;
-pub use overload::Overload;
+pub use overload::{Offender, Overload};
+pub use principal::Principal;
 pub use quorum::{QUORUM_COUNT_MAX, Quorum};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
@@ -121,11 +124,12 @@ pub use repair::{
     KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired, Work,
     WorkProgress,
 };
-pub use replica_sets::{ErasureStage, NAMED_SETS_MAX, NamedSet, SetStatus};
+pub use replica_sets::{ErasureStage, LIMITED_SETS_MAX, NamedSet, REPLICA_SETS_MAX, SetStatus};
 pub use request::{
     BUCKET_BYTES_MAX, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Request,
     SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, VALUE_BYTES_MAX,
 };
+pub use revocations::{AUTHORITY_NAME, Revocations};
 pub use trace::Trace;
 pub use value::{FoundValue, Value};
 pub use write::{

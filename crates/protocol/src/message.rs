@@ -22,6 +22,7 @@ use crate::key_change::KeyChange;
 use crate::layouts::{LayoutReply, LayoutRequest};
 use crate::listing::{Scan, Scanned};
 use crate::maintenance::{MaintenanceReply, MaintenanceRequest};
+use crate::principal::Principal;
 use crate::quorum_timeout::QuorumTimeout;
 use crate::request::Request;
 use crate::trace::Trace;
@@ -58,16 +59,25 @@ pub struct Header {
     /// such as `quorate cluster join`, or it reads the credentials for a node. Only such requests
     /// may access buckets whose names begin with [`RESERVED_PREFIX`](crate::RESERVED_PREFIX).
     pub is_command: bool,
-    /// The buckets to which the client's credential is limited, if the request may add a bucket.
-    /// Each element is a pattern, see [`matches_bucket_pattern`](crate::matches_bucket_pattern).
-    /// Empty if there is no limit. The node or gateway that checks the credential sets this.
+    /// The credentials that the request has passed: that of the end user, then that of a gateway.
+    /// Each hop appends the one that it has checked, and the limits of all of them apply. Empty
+    /// for gets and listings, and without authentication.
     #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub limited_to: Vec<String>,
+    pub principals: Vec<Principal>,
     /// Whether the value of this get counts against the memory limit for the responses of the
     /// frontends. The node's driver sets this field, which is not part of the wire format.
     #[serde(skip)]
     #[cfg_attr(test, proptest(value = "false"))]
     pub uses_response_memory: bool,
+}
+
+impl Header {
+    /// The name of the token on whose behalf the gateway with this certificate sends the request.
+    #[must_use]
+    pub fn end_user(&self, certificate: &str) -> Option<&str> {
+        let name = self.principals.first()?.name.as_str();
+        (name != certificate).then_some(name)
+    }
 }
 
 /// A request from a coordinator to a replica, or from one node to another.
@@ -365,6 +375,8 @@ messages! {
     11 (id, header) => Message::Request(id, header, Request::Layouts);
     12 (id, header, throttle) => Message::Request(id, header, Request::SetThrottle(throttle));
     32 (id, header, notify) => Message::Request(id, header, Request::Notify(notify));
+    33 (id, header) => Message::Request(id, header, Request::Revocations);
+    34 (id, header, revoked) => Message::Request(id, header, Request::Revoke(revoked));
 
     // 13 and 14 are messages about certificates: see `kind`.
     15 (id, answer) => Message::Answer(id, answer);
@@ -468,6 +480,14 @@ impl Message {
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let (&kind, rest) = frame.split_first().ok_or(DecodeError::Empty)?;
         decode_message(kind, rest)
+    }
+
+    /// The id of a client's request, given the first bytes of its frame.
+    #[must_use]
+    pub fn request_id(head: &[u8]) -> Option<RequestId> {
+        let (&kind, rest) = head.split_first()?;
+        let id = codec::first_number(rest).filter(|_| is_of_client(kind));
+        id.map(RequestId)
     }
 
     /// The failure of the one request to which an unreadable frame belongs. A later version may

@@ -1,4 +1,4 @@
-//! What the status says about an overloaded node.
+//! What the status says about an overloaded node, and about clients at their limits.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,4 +20,17 @@ pub struct Overload {
     /// The name of the credential of the busiest client. Absent if that client has none.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub busiest_credential: Option<String>,
+}
+
+/// A client that reached one of its limits in the last minute.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(proptest_derive::Arbitrary))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Offender {
+    /// The name of the credential, or the address of a client without one.
+    pub client: String,
+    /// The limited resource, such as `connections`.
+    pub limit: String,
+    /// How often the client has reached the limit since it last stayed below it for a minute.
+    pub count: u64,
 }

@@ -6,9 +6,11 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// The maximum number of replica sets that clients have named. Each set has its own vnodes, so it
-/// costs every node memory and anti-entropy exchanges.
-pub const NAMED_SETS_MAX: usize = 32;
+/// The maximum number of replica sets besides `default` and that of the cluster's own bucket. Each
+/// set has its own vnodes, so it costs every node memory and anti-entropy exchanges.
+pub const REPLICA_SETS_MAX: usize = 32;
+/// The maximum number of replica sets that the buckets of one limited credential may create.
+pub const LIMITED_SETS_MAX: usize = 4;
 
 /// A replica set, and the name by which operators know it. Two sets have the same name only if
 /// clients have created them at the same time with different properties.

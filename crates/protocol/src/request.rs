@@ -13,6 +13,7 @@ use crate::listing::List;
 use crate::notify::NotifyRequest;
 use crate::options::Options;
 use crate::repair::Repair;
+use crate::revocations::Revocations;
 use crate::write::Write;
 
 /// The longest bucket name, in bytes.
@@ -67,6 +68,10 @@ pub enum Request {
     /// Poll the notifications of one node, or append one. The driver answers this, and not the
     /// core.
     Notify(NotifyRequest),
+    /// Return the revocation list of the node. The driver answers this.
+    Revocations,
+    /// Add these revocations, and return those that were new. The driver answers this.
+    Revoke(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
 }
 
 /// Reads a key.
@@ -145,6 +150,8 @@ impl Request {
             Request::SetThrottle(_) => "set_throttle",
             Request::Apply(_) => "apply",
             Request::Notify(_) => "notify",
+            Request::Revocations => "revocations",
+            Request::Revoke(_) => "revoke",
         }
     }
 
@@ -159,6 +166,8 @@ impl Request {
             | Request::Describe
             | Request::Layouts
             | Request::SetThrottle(_)
+            | Request::Revocations
+            | Request::Revoke(_)
             | Request::List(_)
             | Request::Buckets
             | Request::Status

@@ -229,8 +229,8 @@ fn note(non_member: &NonMember) -> String {
     let NonMember { name, quic, .. } = non_member;
     if non_member.has_left {
         format!(
-            "{name} runs at {quic} and has left the cluster: stop it once it holds no more hints \
-             for other nodes. To use its host again, create a new node with `quorate admit`."
+            "{name} at {quic} has left the cluster: stop it once it has delivered its hints, which \
+             revokes it and ends this note. If it cannot, use `quorate access revoke`."
         )
     } else {
         format!(

@@ -178,6 +178,7 @@ pub fn apply_staged(
         nodes: nodes.into_values().collect(),
         dead,
         accept_loss: false,
+        override_buckets: false,
         level: None,
         alterations,
     })

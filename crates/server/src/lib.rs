@@ -49,11 +49,14 @@ pub use host::start_marker::{StartMarker, StartOutcome};
 pub use quorate_transport::check_reachable;
 pub use run::node::{NodeFailure, RunningNode};
 pub use run::nodes::{NodeStartError, RunningNodes};
+pub use run::revocations::saved_revocations;
 pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;
 pub use setup::admit::{
-    AdmitOptions, MachineFiles, admit, admit_machine, admitted, issue, issue_client, prepare,
+    AdmitOptions, MachineFiles, admit, admit_machine, admitted, admitted_identity, issue,
+    issue_client,
 };
+pub use setup::container::Container;
 pub use setup::files::{InitError, NodeFiles};
 pub use setup::founding::founding_evidence;
 pub use setup::init::{InitOptions, InitReport, init, init_at};

@@ -348,6 +348,7 @@ impl Nodes {
                         | Output::Event(_)
                         | Output::OwnReplica(_)
                         | Output::SlowRequest(_)
+                        | Output::LimitReached(..)
                         | Output::Overwrite(_)
                         | Output::Changed(..) => {}
                     }

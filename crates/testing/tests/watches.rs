@@ -81,6 +81,7 @@ async fn alter(client: &Client, name: &str, regions: &[&str]) {
         nodes: known.live.current.nodes().to_vec(),
         dead: BTreeSet::new(),
         accept_loss: false,
+        override_buckets: false,
         level: None,
         alterations: vec![Alteration { set, to }],
     };

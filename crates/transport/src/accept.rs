@@ -13,6 +13,7 @@ use crate::connection::{Connection, Established, canonical, code};
 use crate::dial::explain_to_acceptor;
 use crate::endpoint::Shared;
 use crate::frame;
+use crate::gate::Gate;
 use crate::handshakes::{Admission, Handshakes, Nodes};
 use crate::identity::PeerName;
 use crate::log_throttle::{LogThrottle, Topic};
@@ -28,21 +29,20 @@ const READY_MAX: usize = 64;
 pub struct Acceptor {
     ready: mpsc::Receiver<Connection>,
     /// Keeps the endpoint open.
-    _shared: Arc<Shared>,
+    shared: Arc<Shared>,
 }
 
 impl Acceptor {
     pub(crate) fn new(ready: mpsc::Receiver<Connection>, shared: Arc<Shared>) -> Self {
-        Acceptor {
-            ready,
-            _shared: shared,
-        }
+        Acceptor { ready, shared }
     }
 
     /// The next connection with an authenticated peer, or `None` once the endpoint is closed.
     /// Cancelling the future loses no connection.
     pub async fn accept(&mut self) -> Option<Connection> {
-        self.ready.recv().await
+        let connection = self.ready.recv().await?;
+        self.shared.roots.enforce(connection.sender());
+        Some(connection)
     }
 }
 
@@ -62,6 +62,7 @@ pub(crate) async fn run(
     ready: mpsc::Sender<Connection>,
     log_throttle: Arc<LogThrottle>,
     nodes: Arc<Nodes>,
+    gate: Gate,
     tuning: Tuning,
 ) {
     let in_progress = Handshakes::new(tuning.max_handshakes);
@@ -93,14 +94,16 @@ pub(crate) async fn run(
                 continue;
             }
         };
+        let gate = gate.clone();
         let id = slot.id();
         let (ready, log_throttle, tuning) = (ready.clone(), log_throttle.clone(), tuning.clone());
         let task = handshakes.spawn(async move {
-            match handshake(incoming, &tuning).await {
+            match handshake(incoming, &gate, &tuning).await {
                 Ok(established) => {
                     slot.keep();
                     let connection = Connection::start(established, log_throttle, &tuning);
                     tracing::debug!(%address, peer = %connection.peer(), "a peer connected");
+                    gate.guard(connection.sender());
                     // If the acceptor was dropped meanwhile, this drops the connection too, which
                     // closes it.
                     let _ = ready.send(connection).await;
@@ -158,14 +161,18 @@ impl From<WriteError> for Failure {
     }
 }
 
-async fn handshake(incoming: Incoming, tuning: &Tuning) -> Result<Established, Failure> {
+async fn handshake(
+    incoming: Incoming,
+    gate: &Gate,
+    tuning: &Tuning,
+) -> Result<Established, Failure> {
     let deadline = tokio::time::Instant::now() + tuning.handshake_timeout;
     let connecting = incoming.accept().map_err(|error| Failure::from(&error))?;
     let quic = tokio::time::timeout_at(deadline, connecting)
         .await
         .map_err(|_| Failure::Refused("it did not finish the handshake in time".to_owned()))?
         .map_err(|error| Failure::from(&error))?;
-    let greeted = tokio::time::timeout_at(deadline, greet(&quic, tuning))
+    let greeted = tokio::time::timeout_at(deadline, greet(&quic, gate, tuning))
         .await
         .unwrap_or_else(|_| Err(Failure::Refused("no preamble came in time".into())));
     match greeted {
@@ -187,6 +194,7 @@ async fn handshake(incoming: Incoming, tuning: &Tuning) -> Result<Established, F
 
 async fn greet(
     quic: &quinn::Connection,
+    gate: &Gate,
     tuning: &Tuning,
 ) -> Result<(quinn::SendStream, quinn::RecvStream, PeerName, u32), Failure> {
     let refused = |reason: &dyn std::fmt::Display| Failure::Refused(reason.to_string());
@@ -201,6 +209,7 @@ async fn greet(
         .ok_or_else(|| refused(&"it showed no certificate"))?;
     // The handshake has already verified this certificate. Here it is only read again.
     let peer = PeerName::from_certificate(leaf).map_err(|error| refused(&error))?;
+    gate.check(quic, &peer).map_err(Failure::Refused)?;
 
     let (mut send, mut recv) = quic
         .accept_bi()
@@ -215,6 +224,9 @@ async fn greet(
 }
 
 fn log_refusal(log_throttle: &LogThrottle, address: SocketAddr, reason: &str) {
+    if let Some(report) = log_throttle.on_handshake_failure.get() {
+        return report(address, reason);
+    }
     if let Some(suppressed) = log_throttle.allows(address.ip(), Topic::Handshake, Instant::now()) {
         tracing::warn!(%address, reason, suppressed, "a peer could not connect");
     }

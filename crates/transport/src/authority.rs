@@ -1,9 +1,12 @@
 //! The cluster's certificate authority (CA). The `quorate` tool creates it once, and later uses it
 //! to admit nodes and to renew certificates.
 //!
-//! The CA is a directory with two files, `ca.pem` and `ca.key`. Every node and client needs the
-//! certificate. A party that can read the key can impersonate any node, so the key is written with
-//! mode 0600 and never overwritten.
+//! The CA is a directory with three files:
+//!
+//! - `ca.pem` has all trusted CA certificates: one, or two during a rotation.
+//! - `ca.key` is the key of the one that signs. A party that can read it can impersonate any node,
+//!   so it is written with mode 0600 and never overwritten. An *external* CA has no such file.
+//! - `ca.conf` has the cluster id and the certificate lifetime.
 //!
 //! The private keys of nodes and clients stay where they were created. The owner creates a
 //! [`NewKey`], the authority signs the request in it, and only the certificate is sent back.
@@ -23,19 +26,19 @@ use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::identity::{Identity, IdentityError, PeerName};
-use crate::tls::BACKDATE;
+use crate::tls::{BACKDATE, Certificate, Credentials};
 
 /// The file name of the CA certificate.
 pub const CERTIFICATE_FILE: &str = "ca.pem";
 /// The file name of the CA's private key.
 pub const KEY_FILE: &str = "ca.key";
+/// The file name of the CA's settings.
+pub const SETTINGS_FILE: &str = "ca.conf";
 
 /// Ten years. Replacing a CA means changing every node, so it should outlive the hardware.
 const CA_VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// The common name of a CA certificate is this prefix and the cluster's id in 32 hex digits. `load`
-/// reads the id from there.
-const COMMON_NAME: &str = "quorate cluster ";
+const PEM_END: &str = "-----END CERTIFICATE-----";
 
 /// Why the authority could not be created, loaded or saved, or could not issue a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +74,12 @@ pub enum AuthorityError {
         /// What is wrong, and how to fix it.
         reason: String,
     },
+    /// The CA is external, so this authority cannot sign.
+    #[error(
+        "no CA key: this cluster's certificates are signed elsewhere; create a signing request \
+         with `quorate certificates renew --offline`"
+    )]
+    External,
     /// The client name is invalid.
     #[error(transparent)]
     Name(#[from] IdentityError),
@@ -85,10 +94,110 @@ pub enum AuthorityError {
 
 /// A certificate authority of one cluster.
 pub struct Authority {
+    settings: Settings,
+    /// All trusted CA certificates.
+    certificate_pem: String,
+    /// `None` for an external CA.
+    signer: Option<Signer>,
+}
+
+/// The contents of `ca.conf`.
+struct Settings {
     cluster: u128,
+    lifetime: Duration,
+    is_external: bool,
+}
+
+impl Settings {
+    fn new(cluster: u128, is_external: bool) -> Self {
+        Settings {
+            cluster,
+            lifetime: CA_VALIDITY,
+            is_external,
+        }
+    }
+
+    fn read(path: &Path) -> Result<Self, AuthorityError> {
+        let (mut cluster, mut lifetime, mut is_external) = (None, None, None);
+        let text = read(path)?;
+        let lines = text.lines().map(str::trim);
+        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (key, value) = line.split_once('=').unwrap_or_default();
+            match (key.trim(), value.trim()) {
+                ("cluster", id) => cluster = u128::from_str_radix(id, 16).ok(),
+                ("lifetime", time) => lifetime = humantime::parse_duration(time).ok(),
+                ("external", flag) => is_external = flag.parse::<bool>().ok(),
+                _ => return Err(unusable(path, format!("unknown setting {line:?}"))),
+            }
+        }
+        let invalid = |key: &str| unusable(path, format!("`{key}` is missing or invalid"));
+        Ok(Settings {
+            cluster: cluster.ok_or_else(|| invalid("cluster"))?,
+            lifetime: lifetime.ok_or_else(|| invalid("lifetime"))?,
+            is_external: is_external.ok_or_else(|| invalid("external"))?,
+        })
+    }
+
+    fn text(&self) -> String {
+        let lifetime = match self.lifetime.as_secs() {
+            seconds if seconds.is_multiple_of(86_400) => format!("{}d", seconds / 86_400),
+            seconds => format!("{seconds}s"),
+        };
+        format!(
+            "cluster = {:032x}\n\
+             # The lifetime of new certificates, such as 90d. None outlives the CA.\n\
+             lifetime = {lifetime}\n\
+             # With true, commands write signing requests and need no ca.key.\n\
+             external = {}\n",
+            self.cluster, self.is_external
+        )
+    }
+}
+
+/// The CA's key, and its certificate.
+struct Signer {
     certificate_pem: String,
     expires: OffsetDateTime,
     issuer: Issuer<'static, KeyPair>,
+}
+
+impl Signer {
+    /// Reads the key in `dir`, and finds its latest certificate in `bundle`.
+    fn read(dir: &Path, bundle: &str) -> Result<Self, AuthorityError> {
+        let (bundle_path, key_path) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
+        let key = KeyPair::from_pem(&read(&key_path)?).map_err(|_| {
+            let reason = "no PEM private key in it that is unencrypted PKCS #8 (RSA, P-256, P-384 \
+                          or Ed25519): convert it with `openssl pkey`";
+            unusable(&key_path, reason)
+        })?;
+        let matching = bundle.split_inclusive(PEM_END).filter_map(|pem| {
+            let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+            let (_, parsed) = X509Certificate::from_der(&der).ok()?;
+            let expires = parsed.validity().not_after.to_datetime();
+            let matches = key.subject_public_key_info() == parsed.public_key().raw;
+            matches.then_some((parsed.is_ca(), expires, pem.trim()))
+        });
+        let Some((is_ca, expires, pem)) = matching.max() else {
+            let reason = format!(
+                "it is not the key of any certificate in {}: add its certificate there",
+                bundle_path.display()
+            );
+            return Err(unusable(&key_path, reason));
+        };
+        if !is_ca {
+            return Err(unusable(&bundle_path, "not a CA certificate"));
+        }
+        if expires < OffsetDateTime::now_utc() {
+            let reason = format!("the CA expired on {}: rotate it", expires.date());
+            return Err(unusable(&bundle_path, reason));
+        }
+        let certificate_pem = format!("{pem}\n");
+        Ok(Signer {
+            issuer: Issuer::from_ca_cert_pem(&certificate_pem, key)?,
+            certificate_pem,
+            expires,
+        })
+    }
 }
 
 /// A certificate and its private key, both in PEM.
@@ -153,109 +262,148 @@ impl Authority {
         params.not_before = now - BACKDATE;
         params.not_after = expires;
         params.distinguished_name = DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::CommonName, format!("{COMMON_NAME}{cluster:032x}"));
+        params.distinguished_name.push(
+            DnType::CommonName,
+            format!("quorate cluster {cluster:032x}"),
+        );
         // No intermediate CAs are allowed: this CA issues the certificates of nodes directly.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
         let key = KeyPair::generate()?;
         let certificate_pem = params.self_signed(&key)?.pem();
-        let issuer = Issuer::new(params, key);
         Ok(Authority {
-            cluster,
-            certificate_pem,
-            expires,
-            issuer,
+            settings: Settings::new(cluster, false),
+            certificate_pem: certificate_pem.clone(),
+            signer: Some(Signer {
+                certificate_pem,
+                expires,
+                issuer: Issuer::new(params, key),
+            }),
         })
+    }
+
+    /// Uses the existing CA in `dir`, such as a company's intermediate CA, for a new cluster.
+    /// Without `ca.key`, it is external. With a key, only the key's certificate is trusted, because
+    /// trusting its root would let all other intermediate CAs issue identities.
+    ///
+    /// # Errors
+    ///
+    /// As [`Authority::load`].
+    pub fn import(dir: &Path, cluster: u128) -> Result<Self, AuthorityError> {
+        let bundle = read(&dir.join(CERTIFICATE_FILE))?;
+        let settings = Settings::new(cluster, !dir.join(KEY_FILE).exists());
+        let mut authority = Self::open(dir, bundle, settings)?;
+        if let Some(signer) = &authority.signer {
+            authority.certificate_pem = signer.certificate_pem.clone();
+        }
+        Ok(authority)
     }
 
     /// Loads the authority that [`Authority::save`] wrote into a directory.
     ///
     /// # Errors
     ///
-    /// The error names the file: it is missing or unreadable, not a CA of this tool, or the key of
-    /// another CA.
+    /// The error names the file: it is missing or unreadable, not a valid CA, or the key of another
+    /// CA.
     pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
-        let certificate_path = dir.join(CERTIFICATE_FILE);
-        let key_path = dir.join(KEY_FILE);
-        let certificate_pem = read(&certificate_path)?;
-        let key_pem = read(&key_path)?;
-        let unusable = |path: &Path, reason: String| AuthorityError::Unusable {
-            path: path.to_owned(),
-            reason,
-        };
-
-        let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(|error| {
-            unusable(
-                &certificate_path,
-                format!("no PEM certificate in it ({error})"),
-            )
-        })?;
-        let (_, parsed) = X509Certificate::from_der(&der).map_err(|error| {
-            unusable(
-                &certificate_path,
-                format!("not a readable certificate ({error})"),
-            )
-        })?;
-        let cluster = cluster_of(&parsed).ok_or_else(|| {
-            unusable(
-                &certificate_path,
-                "not a CA that `quorate init` made (its common name says otherwise)".into(),
-            )
-        })?;
-        let expires = parsed.validity().not_after.to_datetime();
-
-        let key = KeyPair::from_pem(&key_pem)
-            .map_err(|error| unusable(&key_path, format!("no PEM private key in it ({error})")))?;
-        if key.subject_public_key_info() != parsed.public_key().raw {
-            let reason = format!(
-                "it is not the key of {}: restore the pair that was made together",
-                certificate_path.display()
-            );
-            return Err(unusable(&key_path, reason));
-        }
-        let issuer = Issuer::from_ca_cert_der(&der, key)?;
-        Ok(Authority {
-            cluster,
-            certificate_pem,
-            expires,
-            issuer,
-        })
+        let bundle = read(&dir.join(CERTIFICATE_FILE))?;
+        Self::open(dir, bundle, Settings::read(&dir.join(SETTINGS_FILE))?)
     }
 
-    /// Writes `ca.pem` and `ca.key` (mode 0600) into a directory. Creates the directory if it does
+    fn open(dir: &Path, bundle: String, settings: Settings) -> Result<Self, AuthorityError> {
+        let path = dir.join(CERTIFICATE_FILE);
+        if CertificateDer::from_pem_slice(bundle.as_bytes()).is_err() {
+            return Err(unusable(&path, "no PEM certificate in it"));
+        }
+        // All nodes and clients get a copy of this file.
+        if bundle.contains("PRIVATE KEY-----") {
+            let reason = "it contains a private key: move that to ca.key";
+            return Err(unusable(&path, reason));
+        }
+        let signer = (!settings.is_external).then(|| Signer::read(dir, &bundle));
+        let authority = Authority {
+            settings,
+            certificate_pem: bundle,
+            signer: signer.transpose()?,
+        };
+        if let Some(signer) = &authority.signer {
+            // Name constraints may exclude our names, and rcgen cannot reproduce every subject.
+            let probe = authority.issue(&Identity::Node(0), CA_VALIDITY)?;
+            let ca = &signer.certificate_pem;
+            if let Err(error) = Credentials::from_pem(ca, probe.certificate_pem, probe.key_pem) {
+                let reason = format!(
+                    "a test certificate is invalid ({error}). The CA must permit names under \
+                     .quorate, and its subject must not repeat an attribute such as DC"
+                );
+                return Err(unusable(&path, reason));
+            }
+        }
+        Ok(authority)
+    }
+
+    /// Writes the files into a directory, `ca.key` with mode 0600. Creates the directory if it does
     /// not exist (mode 0700).
     ///
     /// # Errors
     ///
-    /// [`AuthorityError::Exists`] if either file exists (nothing is written then), or
+    /// [`AuthorityError::Exists`] if one of the files exists (nothing is written then), or
     /// [`AuthorityError::Io`].
     pub fn save(&self, dir: &Path) -> Result<(), AuthorityError> {
-        let certificate_path = dir.join(CERTIFICATE_FILE);
-        let key_path = dir.join(KEY_FILE);
-        for path in [&certificate_path, &key_path] {
-            if path.exists() {
-                return Err(AuthorityError::Exists(path.clone()));
-            }
+        let paths = [CERTIFICATE_FILE, KEY_FILE, SETTINGS_FILE].map(|name| dir.join(name));
+        if let Some(path) = paths.iter().find(|path| path.exists()) {
+            return Err(AuthorityError::Exists(path.clone()));
         }
+        let [certificate, key, settings] = paths;
         make_private_dir(dir)?;
-        write_new(&key_path, &self.issuer.key().serialize_pem(), SECRET)?;
-        write_new(&certificate_path, &self.certificate_pem, PUBLIC)
+        if !self.is_external() {
+            write_new(&key, &self.key_pem(), SECRET)?;
+        }
+        write_new(&settings, &self.settings.text(), PUBLIC)?;
+        write_new(&certificate, &self.certificate_pem, PUBLIC)
     }
 
-    /// Creates a key and a certificate for it, as [`Authority::sign`] does.
+    /// As [`Authority::issue_enrolled`], for the first enrollment.
     ///
     /// # Errors
     ///
     /// [`AuthorityError::Name`] if the client name is invalid, or [`AuthorityError::Generate`].
     pub fn issue(&self, identity: &Identity, validity: Duration) -> Result<Issued, AuthorityError> {
+        self.issue_enrolled(identity, 0, validity)
+    }
+
+    /// Creates a key and a certificate for it.
+    ///
+    /// # Errors
+    ///
+    /// As [`Authority::sign`].
+    pub fn issue_enrolled(
+        &self,
+        identity: &Identity,
+        enrollment: u64,
+        validity: Duration,
+    ) -> Result<Issued, AuthorityError> {
         let key = NewKey::generate()?;
         Ok(Issued {
-            certificate_pem: self.sign(key.request(), identity, validity)?,
+            certificate_pem: self.sign(key.request(), identity, enrollment, validity)?,
             key_pem: key.pem(),
         })
+    }
+
+    /// A signing request for an external CA (PKCS #10, PEM), with the name and the key usages that
+    /// the certificate needs.
+    ///
+    /// # Errors
+    ///
+    /// [`AuthorityError::Name`] if the client name is invalid, or [`AuthorityError::Generate`].
+    pub fn external_request(
+        &self,
+        key: &NewKey,
+        identity: &Identity,
+        enrollment: u64,
+    ) -> Result<String, AuthorityError> {
+        let params = self.leaf_params(identity, enrollment)?;
+        Ok(params.serialize_request(&key.pair)?.pem()?)
     }
 
     /// Signs a certificate (PEM) for the key of a [`NewKey::request`]. It is valid from a day ago,
@@ -267,31 +415,45 @@ impl Authority {
     ///
     /// # Errors
     ///
-    /// [`AuthorityError::Request`], [`AuthorityError::Name`] if the client name is invalid, or
-    /// [`AuthorityError::Generate`].
+    /// [`AuthorityError::Request`], [`AuthorityError::Name`] if the client name is invalid,
+    /// [`AuthorityError::External`], or [`AuthorityError::Generate`].
     pub fn sign(
         &self,
         request: &[u8],
         identity: &Identity,
+        enrollment: u64,
         validity: Duration,
     ) -> Result<String, AuthorityError> {
+        let signer = self.signer.as_ref().ok_or(AuthorityError::External)?;
         let asked = CertificateSigningRequestParams::from_der(&request.into())
             .map_err(AuthorityError::Request)?;
-        let name = PeerName {
-            cluster: self.cluster,
-            identity: identity.clone(),
-        };
         let since = OffsetDateTime::now_utc();
-        let mut params = CertificateParams::new(vec![name.to_dns()?])?;
+        let mut params = self.leaf_params(identity, enrollment)?;
         params.not_before = since - BACKDATE;
         params.not_after = since
             .checked_add(validity.try_into().unwrap_or(time::Duration::MAX))
-            .unwrap_or(self.expires)
-            .min(self.expires);
+            .unwrap_or(signer.expires)
+            .min(signer.expires);
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(&asked.public_key, &signer.issuer)?.pem())
+    }
+
+    fn leaf_params(
+        &self,
+        identity: &Identity,
+        enrollment: u64,
+    ) -> Result<CertificateParams, AuthorityError> {
+        let name = PeerName {
+            cluster: self.cluster(),
+            identity: identity.clone(),
+            enrollment,
+        };
+        let mut params = CertificateParams::new(vec![name.to_dns()?])?;
         params.distinguished_name = DistinguishedName::new();
+        // A common name has at most 64 characters (RFC 5280), so the cluster id does not fit.
         params
             .distinguished_name
-            .push(DnType::CommonName, name.to_string());
+            .push(DnType::CommonName, format!("quorate {identity}"));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match identity {
             Identity::Node(_) => vec![
@@ -300,27 +462,53 @@ impl Authority {
             ],
             Identity::Client(_) => vec![ExtendedKeyUsagePurpose::ClientAuth],
         };
-        params.use_authority_key_identifier_extension = true;
+        Ok(params)
+    }
 
-        Ok(params.signed_by(&asked.public_key, &self.issuer)?.pem())
+    /// Whether the current CA key has signed this certificate.
+    #[must_use]
+    pub fn has_signed(&self, certificate: &Certificate) -> bool {
+        let signer = self.signer.as_ref();
+        signer.is_some_and(|signer| certificate.is_issued_by(&signer.certificate_pem))
+    }
+
+    /// Whether certificates are signed elsewhere.
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        self.settings.is_external
+    }
+
+    /// The cluster's certificate lifetime.
+    #[must_use]
+    pub fn lifetime(&self) -> Duration {
+        self.settings.lifetime
+    }
+
+    /// Sets the cluster's certificate lifetime. The default is ten years.
+    #[must_use]
+    pub fn with_lifetime(mut self, lifetime: Duration) -> Self {
+        self.settings.lifetime = lifetime;
+        self
     }
 
     /// The id of this authority's cluster.
     #[must_use]
     pub fn cluster(&self) -> u128 {
-        self.cluster
+        self.settings.cluster
     }
 
-    /// The CA certificate, which every node and client needs.
+    /// The trusted CA certificates, which every node and client needs.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// The CA's private key. It is secret, because its holder can impersonate any node.
+    /// The CA's private key, or an empty text for an external CA. It is secret, because its holder
+    /// can impersonate any node.
     #[must_use]
     pub fn key_pem(&self) -> String {
-        self.issuer.key().serialize_pem()
+        let signer = self.signer.as_ref();
+        signer.map_or_else(String::new, |signer| signer.issuer.key().serialize_pem())
     }
 }
 
@@ -328,7 +516,7 @@ impl std::fmt::Debug for Authority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The key must not appear in a log by accident.
         f.debug_struct("Authority")
-            .field("cluster", &self.cluster)
+            .field("cluster", &self.cluster())
             .finish_non_exhaustive()
     }
 }
@@ -360,18 +548,11 @@ impl std::fmt::Debug for Issued {
 const SECRET: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
 
-fn cluster_of(certificate: &X509Certificate<'_>) -> Option<u128> {
-    if !certificate.is_ca() {
-        return None;
+fn unusable(path: &Path, reason: impl Into<String>) -> AuthorityError {
+    AuthorityError::Unusable {
+        path: path.to_owned(),
+        reason: reason.into(),
     }
-    let common_name = certificate
-        .subject()
-        .iter_common_name()
-        .next()?
-        .as_str()
-        .ok()?;
-    let id = common_name.strip_prefix(COMMON_NAME)?;
-    (id.len() == 32).then(|| u128::from_str_radix(id, 16).ok())?
 }
 
 fn read(path: &Path) -> Result<String, AuthorityError> {

@@ -11,12 +11,13 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 
 use crate::background::Priority;
-use crate::frame::{Decoder, Violation};
+use crate::budget::Budget;
+use crate::frame::{Decoder, INLINE_MAX, Violation};
 use crate::identity::{Identity, PeerName};
 use crate::inbox::{self, Large};
 use crate::log_throttle::{LogThrottle, Topic};
 use crate::outbox::{self, Outbox, SendError};
-use crate::tuning::Tuning;
+use crate::tuning::{Tuning, window};
 
 /// The codes that tell the peer why this side closed the connection.
 pub(crate) mod code {
@@ -26,6 +27,8 @@ pub(crate) mod code {
     pub(crate) const VIOLATION: u32 = 1;
     /// The peer sent no valid preamble in time.
     pub(crate) const UNUSED: u32 = 2;
+    /// The peer's certificate is revoked.
+    pub(crate) const REVOKED: u32 = 9;
 }
 
 /// Maximum number of complete large frames that wait for the receiver. It is small, because the
@@ -80,6 +83,9 @@ pub(crate) struct Link {
     pub(crate) outbox: Outbox,
     peer: PeerName,
     remote: SocketAddr,
+    max_large_frames: u32,
+    /// The receive window in bytes, once the peer is admitted.
+    window: OnceLock<usize>,
     /// Set before this side closes the connection, because QUIC does not store the reason.
     local_reason: OnceLock<CloseReason>,
     log_throttle: Arc<LogThrottle>,
@@ -94,6 +100,28 @@ impl Link {
             let _ = self.local_reason.set(why);
             self.quic
                 .close(VarInt::from_u32(close_code), words.as_bytes());
+        }
+    }
+
+    /// Closes the connection normally.
+    pub(crate) fn close_for(&self, reason: &str) {
+        self.close(code::DONE, CloseReason::Local(reason.to_owned()), reason);
+    }
+
+    /// Lifts the restrictions of [`Tuning::client_window`].
+    fn admit(&self, window_bytes: usize) {
+        let bytes = *self.window.get_or_init(|| window_bytes);
+        self.quic.set_receive_window(window(bytes));
+        self.quic
+            .set_max_concurrent_uni_streams(self.max_large_frames.into());
+    }
+
+    /// Lets the peer send this many bytes beyond its window, once. quinn grants the credit of a
+    /// larger window at once, and shrinks a window only as bytes are read.
+    pub(crate) fn grant_credit(&self, bytes: usize) {
+        if let Some(&usual) = self.window.get() {
+            self.quic.set_receive_window(window(usual + bytes));
+            self.quic.set_receive_window(window(usual));
         }
     }
 
@@ -175,9 +203,14 @@ impl Connection {
             quic,
             peer,
             remote,
+            max_large_frames: tuning.max_large_frames,
+            window: OnceLock::new(),
             local_reason: OnceLock::new(),
             log_throttle,
         });
+        if tuning.client_window.is_some() && matches!(link.peer.identity, Identity::Node(_)) {
+            link.admit(tuning.connection_window);
+        }
         let _ = send.set_priority(outbox::SMALL_PRIORITY);
         let (large_tx, large) = mpsc::channel(LARGE_WAITING);
         let unread = tuning.max_unread;
@@ -195,7 +228,7 @@ impl Connection {
                 );
             }
         });
-        let decoder = Decoder::new(max_frame);
+        let decoder = Decoder::new(max_frame.min(INLINE_MAX as u32));
         Connection {
             sender: Sender { link: link.clone() },
             receiver: Receiver {
@@ -379,6 +412,19 @@ impl Sender {
             })
     }
 
+    /// Charges the frames of a client's connection to a budget, and sets its receive window. Only
+    /// the first call has an effect. See [`Tuning::client_window`].
+    pub fn set_budget(&self, budget: Arc<dyn Budget>, window_bytes: usize) {
+        let _ = self.link.outbox.budget.set(budget);
+        self.link.admit(window_bytes);
+    }
+
+    /// Number of bytes received in UDP packets.
+    #[must_use]
+    pub fn received_bytes(&self) -> u64 {
+        self.link.quic.stats().udp_rx.bytes
+    }
+
     /// Queued bytes that QUIC has not accepted yet. This shows how far the peer is behind.
     #[must_use]
     pub fn queued(&self) -> usize {
@@ -434,6 +480,16 @@ impl Sender {
         self.link.remote
     }
 
+    pub(crate) fn quic(&self) -> &quinn::Connection {
+        &self.link.quic
+    }
+
+    /// The full name in the peer's certificate.
+    #[must_use]
+    pub fn peer_name(&self) -> &PeerName {
+        &self.link.peer
+    }
+
     /// The smoothed round-trip time that QUIC measured.
     #[must_use]
     pub fn rtt(&self) -> Duration {
@@ -461,8 +517,7 @@ impl Sender {
 
     /// Closes the connection at once. Queued frames are not sent. The peer receives the reason.
     pub fn close(&self, reason: &str) {
-        self.link
-            .close(code::DONE, CloseReason::Local(reason.to_owned()), reason);
+        self.link.close_for(reason);
     }
 
     /// Sends all queued frames, waits until the peer has acknowledged them, and closes the

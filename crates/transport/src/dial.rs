@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use quinn::{ConnectError, ConnectionError, TransportErrorCode};
 
-use crate::connection::{Connection, Established};
+use crate::connection::{Connection, Established, code};
 use crate::frame;
+use crate::gate::{self, Gate};
 use crate::identity::PeerName;
 use crate::log_throttle::LogThrottle;
 use crate::tls::{self, Credentials, Expected};
@@ -50,6 +51,14 @@ pub enum DialError {
         /// The dialled address.
         address: SocketAddr,
         /// The reason that the peer gave.
+        reason: String,
+    },
+    /// The certificate of this side is revoked.
+    #[error("{address} rejected the connection: {reason}")]
+    Revoked {
+        /// The dialled address.
+        address: SocketAddr,
+        /// What was revoked, and what to do.
         reason: String,
     },
     /// The peer uses another [format](quorate_protocol::FORMAT), or another protocol.
@@ -102,6 +111,7 @@ impl DialError {
             | DialError::Busy { address }
             | DialError::PeerCertificate { address, .. }
             | DialError::OurCertificate { address, .. }
+            | DialError::Revoked { address, .. }
             | DialError::Version { address, .. }
             | DialError::WrongIdentity { address, .. }
             | DialError::Handshake { address, .. }
@@ -117,6 +127,7 @@ pub(crate) async fn dial(
     log_throttle: Arc<LogThrottle>,
     address: SocketAddr,
     expected: Expected,
+    gate: &Gate,
 ) -> Result<Connection, DialError> {
     let mut tls = tls::dial_config(credentials, expected, tuning.level);
     tls.config.transport_config(tuning.transport(Side::Dialler));
@@ -131,6 +142,7 @@ pub(crate) async fn dial(
         let quic = connecting.await?;
         let peer = tls.presented.get().cloned();
         let peer = peer.ok_or(Failure::Other("it showed no certificate".into()))?;
+        gate.check(&quic, &peer).map_err(Failure::Other)?;
         let (mut send, mut recv) = quic.open_bi().await?;
         let max_frame = tuning.max_frame_from(&peer.identity);
         send.write_all(&frame::preamble(max_frame))
@@ -153,6 +165,16 @@ pub(crate) async fn dial(
     match tokio::time::timeout(tuning.handshake_timeout, handshake).await {
         Ok(Ok(established)) => Ok(Connection::start(established, log_throttle, tuning)),
         Ok(Err(Failure::Other(reason))) => Err(DialError::Handshake { address, reason }),
+        Ok(Err(Failure::Connection(ConnectionError::ApplicationClosed(close))))
+            if close.error_code.into_inner() == u64::from(code::REVOKED) =>
+        {
+            let own = credentials.name();
+            if let Some(peer) = tls.presented.get() {
+                gate.on_rejected(peer.clone(), own.enrollment);
+            }
+            let reason = gate::reason(&own.identity);
+            Err(DialError::Revoked { address, reason })
+        }
         Ok(Err(Failure::Connection(error))) => {
             Err(explain(address, &error, tls.presented.get(), tuning))
         }

@@ -7,14 +7,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use quinn::VarInt;
+use quorate_protocol::Revocations;
 use tokio::task::AbortHandle;
 
 use crate::accept::{self, Acceptor};
 use crate::connection::{Connection, canonical, code};
 use crate::dial::{self, DialError};
+use crate::gate::{self, Gate};
 use crate::handshakes::Nodes;
 use crate::identity::{Identity, PeerName};
 use crate::log_throttle::LogThrottle;
+use crate::reload::TrustedRoots;
 use crate::socket;
 use crate::tls::{self, Credentials, Expected};
 use crate::tuning::{Side, Timers, Tuning};
@@ -65,13 +68,15 @@ pub struct RenewError {
 /// accepts and dials no more connections. Existing ones continue until they are closed or dropped.
 pub(crate) struct Shared {
     quic: quinn::Endpoint,
-    /// The name of this endpoint. It stays the same when the credentials are renewed.
+    /// The name of this endpoint. Its enrollment is that of the first credentials.
     name: PeerName,
     credentials: RwLock<Credentials>,
+    pub(crate) roots: TrustedRoots,
     tuning: Mutex<Tuning>,
     log_throttle: Arc<LogThrottle>,
     /// The addresses of nodes that it has dialled.
     nodes: Arc<Nodes>,
+    gate: Gate,
     accepting: Option<AbortHandle>,
 }
 
@@ -111,12 +116,14 @@ impl Endpoint {
 
         let log_throttle = Arc::new(LogThrottle::default());
         let nodes = Arc::new(Nodes::default());
+        let gate = Gate::new();
         let (ready_tx, ready) = accept::channel();
         let task = tokio::spawn(accept::run(
             quic.clone(),
             ready_tx,
             log_throttle.clone(),
             nodes.clone(),
+            gate.clone(),
             tuning.clone(),
         ));
         let accepting = Some(task.abort_handle());
@@ -124,9 +131,11 @@ impl Endpoint {
             quic,
             name: credentials.name().clone(),
             credentials: RwLock::new(credentials.clone()),
+            roots: TrustedRoots::new(credentials),
             tuning: Mutex::new(tuning),
             log_throttle,
             nodes,
+            gate,
             accepting,
         });
         Ok((
@@ -152,9 +161,11 @@ impl Endpoint {
             quic,
             name: credentials.name().clone(),
             credentials: RwLock::new(credentials.clone()),
+            roots: TrustedRoots::new(credentials),
             tuning: Mutex::new(tuning),
             log_throttle: Arc::default(),
             nodes: Arc::default(),
+            gate: Gate::new(),
             accepting: None,
         };
         Ok(Endpoint {
@@ -177,6 +188,12 @@ impl Endpoint {
         )
     }
 
+    /// Passes the address and the reason of each failed incoming handshake to `report`, instead of
+    /// logging them. There is no rate limit. Only the first call has an effect.
+    pub fn on_handshake_failure(&self, report: fn(SocketAddr, &str)) {
+        let _ = self.shared.log_throttle.on_handshake_failure.set(report);
+    }
+
     /// The identity of this endpoint.
     #[must_use]
     pub fn identity(&self) -> &Identity {
@@ -190,7 +207,7 @@ impl Endpoint {
     }
 
     /// Uses these credentials for all new connections, in both directions. Existing connections and
-    /// handshakes in progress keep the old ones.
+    /// handshakes in progress keep the old ones, but are closed if their peer's CA was removed.
     ///
     /// # Errors
     ///
@@ -198,7 +215,8 @@ impl Endpoint {
     /// changed then.
     pub fn renew(&self, credentials: &Credentials) -> Result<(), RenewError> {
         let name = &self.shared.name;
-        if credentials.name() != name {
+        let new = credentials.name();
+        if new.cluster != name.cluster || new.identity != name.identity {
             return Err(RenewError {
                 found: credentials.name().clone(),
                 own: name.clone(),
@@ -206,6 +224,7 @@ impl Endpoint {
         }
         let own = self.shared.credentials.write();
         *own.unwrap_or_else(PoisonError::into_inner) = credentials.clone();
+        self.shared.roots.update(credentials);
         self.configure_acceptor();
         Ok(())
     }
@@ -237,8 +256,15 @@ impl Endpoint {
         tuning.unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// A function that returns this endpoint while other handles keep it open.
+    pub(crate) fn downgrade(&self) -> impl Fn() -> Option<Endpoint> + Send + Sync + use<> {
+        let weak = Arc::downgrade(&self.shared);
+        move || weak.upgrade().map(|shared| Endpoint { shared })
+    }
+
     /// The credentials for new connections.
-    fn credentials(&self) -> Credentials {
+    #[must_use]
+    pub fn credentials(&self) -> Credentials {
         let own = self.shared.credentials.read();
         own.unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -271,8 +297,36 @@ impl Endpoint {
             log_throttle.clone(),
             address,
             expected,
+            &self.shared.gate,
         )
         .await
+        .inspect(|connection| self.shared.gate.guard(connection.sender()))
+        .inspect(|connection| self.shared.roots.enforce(connection.sender()))
+    }
+
+    /// Adds revocations. The endpoint closes its connections with revoked peers, and neither
+    /// accepts nor opens new ones.
+    pub fn revoke(&self, revocations: &Revocations) {
+        self.shared.gate.revoke(revocations);
+    }
+
+    /// All revocations that were added.
+    #[must_use]
+    pub fn revocations(&self) -> Arc<Revocations> {
+        self.shared.gate.revocations()
+    }
+
+    /// The enrollment of the certificate in use.
+    #[must_use]
+    pub fn enrollment(&self) -> u64 {
+        self.credentials().name().enrollment
+    }
+
+    /// The message for users, if the certificate in use is known to be revoked.
+    #[must_use]
+    pub fn own_revocation(&self) -> Option<String> {
+        let is_revoked = self.shared.gate.is_revoked(self.credentials().name());
+        is_revoked.then(|| gate::reason(self.identity()))
     }
 
     /// Closes the endpoint and all its connections at once, and sends the reason to the peers.

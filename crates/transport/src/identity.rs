@@ -6,6 +6,7 @@
 //! ```text
 //!   n-0000000000000001.0123456789abcdef0123456789abcdef.quorate      node 1 of a cluster
 //!   c-importer.0123456789abcdef0123456789abcdef.quorate          the client "importer" of it
+//!   c-importer.e2.0123456789abcdef0123456789abcdef.quorate       its enrollment 2
 //! ```
 //!
 //! The format is strict: lower case, with all digits, and nothing before or after. A certificate
@@ -51,6 +52,9 @@ pub struct PeerName {
     pub cluster: u128,
     /// The party within that cluster.
     pub identity: Identity,
+    /// The number of the party's enrollment. A renewal keeps it, and a party that enrolls again
+    /// after a revocation gets a higher one. The DNS name omits 0.
+    pub enrollment: u64,
 }
 
 impl fmt::Display for PeerName {
@@ -90,11 +94,13 @@ impl PeerName {
     ///
     /// [`IdentityError::ClientName`] if the client's name is invalid.
     pub fn to_dns(&self) -> Result<String, IdentityError> {
+        let rest = match self.enrollment {
+            0 => format!("{:032x}{SUFFIX}", self.cluster),
+            number => format!("e{number}.{:032x}{SUFFIX}", self.cluster),
+        };
         match &self.identity {
-            Identity::Node(id) => Ok(format!("n-{id:016x}.{:032x}{SUFFIX}", self.cluster)),
-            Identity::Client(name) if is_client_name(name) => {
-                Ok(format!("c-{name}.{:032x}{SUFFIX}", self.cluster))
-            }
+            Identity::Node(id) => Ok(format!("n-{id:016x}.{rest}")),
+            Identity::Client(name) if is_client_name(name) => Ok(format!("c-{name}.{rest}")),
             Identity::Client(name) => Err(IdentityError::ClientName(name.clone())),
         }
     }
@@ -127,7 +133,12 @@ impl FromStr for PeerName {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(text.chars().take(128).collect());
         let name = text.strip_suffix(SUFFIX).ok_or_else(malformed)?;
-        let (who, cluster) = name.split_once('.').ok_or_else(malformed)?;
+        let (who, cluster) = name.rsplit_once('.').ok_or_else(malformed)?;
+        let (who, enrollment) = match who.split_once(".e") {
+            Some((_, number)) if number.starts_with(['0', '+']) => return Err(malformed()),
+            Some((who, number)) => (who, number.parse::<u64>().map_err(|_| malformed())?),
+            None => (who, 0),
+        };
         let cluster = hex(cluster, 32).ok_or_else(malformed)?;
         let identity = match who.split_once('-') {
             Some(("n", id)) => {
@@ -137,7 +148,11 @@ impl FromStr for PeerName {
             Some(("c", name)) if is_client_name(name) => Identity::Client(name.to_owned()),
             _ => return Err(malformed()),
         };
-        Ok(PeerName { cluster, identity })
+        Ok(PeerName {
+            cluster,
+            identity,
+            enrollment,
+        })
     }
 }
 
@@ -185,6 +200,7 @@ mod tests {
         let node = PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(0x2a),
+            enrollment: 0,
         };
         let text = "n-000000000000002a.0123456789abcdef0123456789abcdef.quorate";
         assert_eq!(node.to_dns().unwrap(), text);
@@ -193,8 +209,9 @@ mod tests {
         let client = PeerName {
             cluster: 1,
             identity: Identity::Client("ci-7".into()),
+            enrollment: 12,
         };
-        let text = "c-ci-7.00000000000000000000000000000001.quorate";
+        let text = "c-ci-7.e12.00000000000000000000000000000001.quorate";
         assert_eq!(client.to_dns().unwrap(), text);
         assert_eq!(text.parse(), Ok(client));
     }
@@ -216,6 +233,8 @@ mod tests {
             "c-.0123456789abcdef0123456789abcdef.quorate",
             "c-x-.0123456789abcdef0123456789abcdef.quorate",
             "c-X.0123456789abcdef0123456789abcdef.quorate",
+            "c-x.e0.0123456789abcdef0123456789abcdef.quorate",
+            "c-x.e1.e2.0123456789abcdef0123456789abcdef.quorate",
             long.as_str(),
         ] {
             assert!(text.parse::<PeerName>().is_err(), "{text:?} was taken");
@@ -223,6 +242,7 @@ mod tests {
         let bad = PeerName {
             cluster: 1,
             identity: Identity::Client("a.b".into()),
+            enrollment: 0,
         };
         assert_eq!(bad.to_dns(), Err(IdentityError::ClientName("a.b".into())));
     }
@@ -236,6 +256,7 @@ mod tests {
         let expected = PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(1),
+            enrollment: 0,
         };
         assert_eq!(read(&[one]), Ok(expected.clone()));
         assert_eq!(read(&[one, "db1.example.org", "10.0.0.1"]), Ok(expected));

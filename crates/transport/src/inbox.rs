@@ -10,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::batch;
+use crate::budget::{Budget, Buffer, Reservation, attach};
 use crate::connection::Link;
 use crate::frame::{self, HEADER, Violation};
 
@@ -21,17 +22,22 @@ const FIRST: usize = 64 * 1024;
 /// a frame may have a single byte.
 const BATCH_MEMORY: u32 = 8;
 
+/// [`Budget::rejection`] gets this many bytes of a frame.
+const HEAD_BYTES: usize = 32;
+
 /// The frames of one stream (a large frame or a batch), and their share of the connection's budget.
 /// The share is released when the receiver takes the frames.
 pub(crate) struct Large {
     pub(crate) bodies: Vec<Bytes>,
-    _share: OwnedSemaphorePermit,
+    _share: Option<OwnedSemaphorePermit>,
 }
 
 enum Failure {
     Violation(Violation),
     /// The connection was lost. The reason is recorded elsewhere.
     Lost,
+    /// The frame was discarded, because the budget had no room for it.
+    Rejected,
 }
 
 /// Reads large frames until the connection is lost. Then it also closes the outbox, because no
@@ -48,11 +54,15 @@ pub(crate) async fn read(link: Arc<Link>, frames: mpsc::Sender<Large>, max: u32,
         while readers.try_join_next().is_some() {}
         let (link, frames, budget) = (link.clone(), frames.clone(), budget.clone());
         readers.spawn(async move {
-            match read_one(stream, max, budget, total).await {
+            let read = match link.outbox.budget.get() {
+                Some(budget) => read_within(budget, &link, stream, max).await,
+                None => read_one(stream, max, budget, total).await,
+            };
+            match read {
                 // If this fails, the receiver was dropped, and the connection with it.
                 Ok(large) => drop(frames.send(large).await),
                 Err(Failure::Violation(violation)) => link.violated(violation),
-                Err(Failure::Lost) => {}
+                Err(Failure::Lost | Failure::Rejected) => {}
             }
         });
     }
@@ -78,7 +88,7 @@ async fn read_one(
         let bodies = batch::unpack(body, unpacked, max).map_err(Failure::Violation)?;
         return Ok(Large {
             bodies,
-            _share: share,
+            _share: Some(share),
         });
     }
     let length = frame::check_length(announced, max).map_err(Failure::Violation)?;
@@ -86,7 +96,39 @@ async fn read_one(
     let body = read_body(stream, length).await?;
     Ok(Large {
         bodies: vec![body.freeze()],
-        _share: share,
+        _share: Some(share),
+    })
+}
+
+/// Reads a large frame of a client. Clients send no batches.
+///
+/// A frame without room is rejected. If it waited, its bytes could fill the connection's window,
+/// and deadlock the frames that hold the memory.
+async fn read_within(
+    budget: &Arc<dyn Budget>,
+    link: &Link,
+    mut stream: RecvStream,
+    max: u32,
+) -> Result<Large, Failure> {
+    let announced = read_number(&mut stream).await?;
+    let length = frame::check_length(announced, max).map_err(Failure::Violation)?;
+    // A tiny frame still takes a task.
+    let reservation = Reservation::new(budget, Buffer::Receive, length.max(FIRST));
+    if reservation.is_none() {
+        let mut head = [0; HEAD_BYTES];
+        let has_head = stream.read_exact(&mut head).await.is_ok();
+        let response = budget.rejection(&head).filter(|_| has_head);
+        if response.is_none_or(|response| link.outbox.push(response).is_err()) {
+            link.close_for("client limit reached: no memory for the request");
+        }
+        while let Ok(Some(_)) = stream.read_chunk(usize::MAX, true).await {}
+        return Err(Failure::Rejected);
+    }
+    link.grant_credit(length);
+    let body = read_body(stream, length).await?;
+    Ok(Large {
+        bodies: vec![attach(reservation, body.freeze())],
+        _share: None,
     })
 }
 

@@ -2,8 +2,8 @@
 //! retries ten times a second therefore does not fill the disk.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
-use std::sync::Mutex;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How long the same message about the same address is suppressed.
@@ -26,6 +26,8 @@ pub(crate) enum Topic {
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
     recent: Mutex<HashMap<(IpAddr, Topic), Recent>>,
+    /// If set, it receives all failed handshakes instead of the log.
+    pub(crate) on_handshake_failure: OnceLock<fn(SocketAddr, &str)>,
 }
 
 #[derive(Debug)]

@@ -8,7 +8,7 @@
 //! their own: see `background`.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use quinn::SendStream;
@@ -16,6 +16,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::background::{self, BackgroundQueue, Priority};
+use crate::budget::{self, Budget, Buffer, Reservation};
 use crate::connection::Link;
 use crate::frame::{self, HEADER, INLINE_MAX};
 use crate::tuning::Tuning;
@@ -29,6 +30,12 @@ const LARGE_PRIORITY: i32 = 0;
 /// byte.
 const PIECE: usize = 256 * 1024;
 
+/// The memory of a frame in a [`Budget`] besides its bytes: handles, and QUIC's bookkeeping.
+const FRAME_OVERHEAD: usize = 128;
+
+/// With a budget, a larger buffer is not reused, because nothing accounts for an empty buffer.
+const REUSED_BYTES_MAX: usize = 32 * 1024;
+
 /// Why a frame was not queued. No part of it was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
@@ -38,7 +45,7 @@ pub enum SendError {
         /// Queued bytes, without this frame.
         queued: usize,
         /// The limit: [`Tuning::max_queued`], or [`Tuning::max_background`] for a frame that is not
-        /// urgent.
+        /// urgent. Equal to `queued` if the [`Budget`] has no room.
         max: usize,
     },
     /// The connection has ended, or [`finish`](crate::Sender::finish) was called.
@@ -69,6 +76,7 @@ struct Queue {
     phase: Phase,
     /// Small frames with their lengths, in the format of the stream.
     small: BytesMut,
+    small_reservation: Option<Reservation>,
     large: VecDeque<Bytes>,
     /// Bytes in `small`, in `large`, and in the writers: everything that QUIC has not accepted yet.
     waiting: usize,
@@ -88,6 +96,8 @@ pub(crate) struct Outbox {
     low: BackgroundQueue,
     lowest: BackgroundQueue,
     max_queued: usize,
+    /// If set, it replaces `max_queued`.
+    pub(crate) budget: OnceLock<Arc<dyn Budget>>,
     /// The largest frame that the peer accepts.
     max_frame: usize,
 }
@@ -98,6 +108,7 @@ impl Outbox {
             queue: Mutex::new(Queue {
                 phase: Phase::Open,
                 small: BytesMut::new(),
+                small_reservation: None,
                 large: VecDeque::new(),
                 waiting: 0,
                 unsent: 0,
@@ -108,6 +119,7 @@ impl Outbox {
             low: BackgroundQueue::new(max_background),
             lowest: BackgroundQueue::new(max_background),
             max_queued,
+            budget: OnceLock::new(),
             max_frame: max_frame as usize,
         }
     }
@@ -150,21 +162,33 @@ impl Outbox {
             return Err(SendError::Closed);
         }
         let cost = HEADER + body.len();
-        // A low limit must not refuse the largest frames for ever.
-        if queue.waiting + cost.min(self.max_queued.div_ceil(2)) > self.max_queued {
-            return Err(SendError::Backlogged {
-                queued: queue.waiting,
-                max: self.max_queued,
-            });
-        }
+        let queued = queue.waiting;
+        let backlogged = |max| SendError::Backlogged { queued, max };
+        let reservation = match self.budget.get() {
+            Some(budget) => {
+                let reserved = Reservation::new(budget, Buffer::Send, cost + FRAME_OVERHEAD);
+                Some(reserved.ok_or(backlogged(queued))?)
+            }
+            // A low limit must not refuse the largest frames for ever.
+            None if queued + cost.min(self.max_queued.div_ceil(2)) > self.max_queued => {
+                return Err(backlogged(self.max_queued));
+            }
+            None => None,
+        };
         queue.waiting += cost;
         queue.unsent = queue.unsent.saturating_add(cost);
         let (was_empty, ready) = if body.len() <= INLINE_MAX {
             let was_empty = queue.small.is_empty();
             frame::put(&mut queue.small, &body);
+            if let Some(mut reservation) = reservation {
+                if let Some(earlier) = queue.small_reservation.take() {
+                    reservation.merge(earlier);
+                }
+                queue.small_reservation = Some(reservation);
+            }
             (was_empty, &self.small_ready)
         } else {
-            queue.large.push_back(body);
+            queue.large.push_back(budget::attach(reservation, body));
             (queue.large.len() == 1, &self.large_ready)
         };
         drop(queue);
@@ -207,6 +231,7 @@ impl Outbox {
         let mut queue = self.queue();
         queue.phase = Phase::Closed;
         queue.small = BytesMut::new();
+        queue.small_reservation = None;
         queue.large = VecDeque::new();
         drop(queue);
         self.low.end(Phase::Closed);
@@ -230,7 +255,14 @@ impl Outbox {
             {
                 let mut queue = self.queue();
                 if !queue.small.is_empty() {
-                    return Some(queue.small.split().freeze());
+                    let reservation = queue.small_reservation.take();
+                    let is_large = queue.small.capacity() > REUSED_BYTES_MAX;
+                    let frames = if is_large && reservation.is_some() {
+                        std::mem::take(&mut queue.small)
+                    } else {
+                        queue.small.split()
+                    };
+                    return Some(budget::attach(reservation, frames.freeze()));
                 }
                 if queue.phase != Phase::Open {
                     return None;

@@ -107,6 +107,9 @@ pub struct Tuning {
     /// acknowledged. Default 64 MiB, so that a few large frames in flight leave room for the small
     /// ones, which share the window.
     pub connection_window: usize,
+    /// The receive window of a client until [`Sender::set_budget`](crate::Sender::set_budget), in
+    /// bytes. Until then, it cannot send large frames. Default `None`: clients need no budget.
+    pub client_window: Option<usize>,
     /// How many large frames a peer may have in flight to this endpoint. Default 32.
     pub max_large_frames: u32,
     /// Kernel buffer of the UDP socket, for each direction, in bytes. Default 4 MiB. A burst of 8
@@ -132,6 +135,7 @@ impl Default for Tuning {
             max_unread: 64 * MIB,
             stream_window: 16 * MIB,
             connection_window: 64 * MIB,
+            client_window: None,
             max_large_frames: 32,
             socket_buffer: 4 * MIB,
         }
@@ -176,6 +180,12 @@ impl Tuning {
         config
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
             .datagram_send_buffer_size(DATAGRAM_BUFFER);
+        // Flow-control credit cannot be taken back, so unknown peers start with little.
+        if let Some(bytes) = self.client_window.filter(|_| side == Side::Acceptor) {
+            config
+                .receive_window(window(bytes))
+                .max_concurrent_uni_streams(0u32.into());
+        }
         Arc::new(config)
     }
 
@@ -197,6 +207,6 @@ impl Tuning {
     }
 }
 
-fn window(bytes: usize) -> VarInt {
+pub(crate) fn window(bytes: usize) -> VarInt {
     VarInt::try_from(bytes as u64).unwrap_or(VarInt::MAX)
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_protocol::{
     CertificateAnswer, CertificateMessage, CertificateRequest, CertificateTimes, RequestId,
+    Revocations,
 };
 use quorate_ring::NodeSpec;
 use quorate_transport::{
@@ -57,6 +58,11 @@ impl CertificateClient {
         Self::new(&credentials).map_err(|error| error.to_string())
     }
 
+    /// Makes requests to revoked nodes fail.
+    pub fn revoke(&self, revocations: &Revocations) {
+        self.endpoint.revoke(revocations);
+    }
+
     /// Asks a node for the validity of its current certificate.
     ///
     /// # Errors
@@ -84,7 +90,8 @@ impl CertificateClient {
             CertificateAnswer::Prepared(request) => request,
             other => return Err(unexpected(other)),
         };
-        let signed = authority.sign(&request, &Identity::Node(node.id.0), valid);
+        let enrollment = connection.connection.sender().peer_name().enrollment;
+        let signed = authority.sign(&request, &Identity::Node(node.id.0), enrollment, valid);
         let certificate = signed.map_err(|error| error.to_string())?;
         let install = CertificateRequest::Install(certificate);
         expect_times(connection.ask(install).await?)
@@ -126,16 +133,18 @@ impl RequestConnection {
         self.connection
             .send(frame)
             .map_err(|error| error.to_string())?;
-        let answered = tokio::time::timeout(TIMEOUT, self.connection.recv()).await;
-        let frames = answered
-            .map_err(|_| format!("it did not answer within {TIMEOUT:?}"))?
-            .ok_or("it closed the connection without an answer")?;
-        match frames
-            .first()
-            .map(|frame| CertificateMessage::decode(frame))
-        {
-            Some(Some(Ok(CertificateMessage::Answer(of, answer)))) if of == id => Ok(answer),
-            _ => Err("it sent an unexpected answer".to_owned()),
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            let answered = tokio::time::timeout_at(deadline, self.connection.recv()).await;
+            let frames = answered
+                .map_err(|_| format!("it did not answer within {TIMEOUT:?}"))?
+                .ok_or("it closed the connection without an answer")?;
+            match frames.iter().find_map(|f| CertificateMessage::decode(f)) {
+                Some(Ok(CertificateMessage::Answer(of, answer))) if of == id => return Ok(answer),
+                Some(_) => return Err("it sent an unexpected answer".to_owned()),
+                // Nodes also push other messages to their clients.
+                None => {}
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A node's certificate and key on disk.
+//! The certificate and key of a node or a client on disk.
 //!
 //! Two files cannot be replaced in one atomic step. But the key file may contain several keys, and
 //! the one that matches the certificate is used. A replacement therefore has three steps: add the
@@ -7,37 +7,73 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use quorate_transport::{Credentials, CredentialsError};
+use quorate_transport::{Authority, Credentials, CredentialsError, NewKey, PeerName, PemText};
 
-/// The paths of a node's certificate files.
+/// The paths of the certificate files of a node or a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Files {
     /// The certificates of the cluster's CA.
     pub ca: PathBuf,
-    /// The node's certificate.
+    /// The certificate.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
 }
 
-/// The contents of the files: the CA's certificates, the node's certificate, and its key.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Contents([Vec<u8>; 3]);
-
 impl Files {
-    /// Reads all files, or returns why one cannot be read.
-    pub(crate) fn read(&self) -> Result<Contents, String> {
-        let read = |path: &Path| {
-            fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+    /// The files `ca.pem`, `STEM.pem` and `STEM.key` in a directory.
+    #[must_use]
+    pub fn in_dir(dir: &Path, stem: &str) -> Files {
+        Files {
+            ca: dir.join("ca.pem"),
+            certificate: dir.join(format!("{stem}.pem")),
+            key: dir.join(format!("{stem}.key")),
+        }
+    }
+
+    /// The path of the signing request for an external CA.
+    #[must_use]
+    pub fn request(&self) -> PathBuf {
+        self.certificate.with_extension("csr")
+    }
+
+    /// Replaces the key and the certificate. `name` is that of the old certificate, so that its
+    /// revocation covers the new one. For an external CA, this adds a key to the key file, and
+    /// writes a [signing request](Files::request).
+    ///
+    /// # Errors
+    /// A description of the error. The certificate and the key on disk still match then.
+    pub fn renew(
+        &self,
+        authority: &Authority,
+        name: &PeerName,
+        valid: Duration,
+    ) -> Result<(), String> {
+        let key = NewKey::generate().map_err(|error| error.to_string())?;
+        let written = if authority.is_external() {
+            let request = authority.external_request(&key, &name.identity, name.enrollment);
+            let request = request.map_err(|error| error.to_string())?;
+            self.add_key(&key.pem())
+                .and_then(|()| replace_file(&self.request(), request.as_bytes(), 0o644))
+        } else {
+            let signed = authority.sign(key.request(), &name.identity, name.enrollment, valid);
+            let certificate = signed.map_err(|error| error.to_string())?;
+            self.with(&certificate, &key.pem())?;
+            self.replace(&certificate, &key.pem())
         };
-        Ok(Contents([
-            read(&self.ca)?,
-            read(&self.certificate)?,
-            read(&self.key)?,
-        ]))
+        written.map_err(|error| format!("cannot renew {}: {error}", self.certificate.display()))
+    }
+
+    pub(crate) fn read(&self) -> Result<[PemText; 3], CredentialsError> {
+        Ok([
+            PemText::read(&self.ca, "the CA certificate")?,
+            PemText::read(&self.certificate, "the certificate")?,
+            PemText::read(&self.key, "the private key")?,
+        ])
     }
 
     /// Reads the private key.
@@ -46,15 +82,17 @@ impl Files {
             .map_err(|error| format!("cannot read {}: {error}", self.key.display()))
     }
 
-    pub(crate) fn load(&self) -> Result<Credentials, CredentialsError> {
+    #[cfg(test)]
+    fn load(&self) -> Result<Credentials, CredentialsError> {
         Credentials::load(&self.ca, &self.certificate, &self.key)
     }
 
     /// Combines the CA's certificates on disk with this certificate and key.
     pub(crate) fn with(&self, certificate: &str, key: &str) -> Result<Credentials, String> {
-        let ca = fs::read(&self.ca)
-            .map_err(|error| format!("cannot read {}: {error}", self.ca.display()))?;
-        Credentials::from_pem(ca, certificate, key).map_err(|error| error.to_string())
+        let ca = PemText::read(&self.ca, "the CA certificate").map_err(|e| e.to_string())?;
+        let certificate = PemText::new(certificate, "the new certificate");
+        let key = PemText::new(key, "the private key");
+        Credentials::new(&ca, &certificate, &key).map_err(|error| error.to_string())
     }
 
     /// Replaces the certificate and the key.
@@ -73,14 +111,7 @@ impl Files {
                  but two of them are in the same file",
             ));
         }
-        let mut old = fs::read_to_string(&self.key)?;
-        if !old.ends_with('\n') {
-            old.push('\n');
-        }
-        // The key is there already if an earlier attempt failed after this step.
-        if !old.contains(key) {
-            replace_file(&self.key, format!("{old}{key}").as_bytes(), 0o600)?;
-        }
+        self.add_key(key)?;
         replace_file(&self.certificate, certificate.as_bytes(), 0o644)?;
         // An additional key in the file is harmless.
         if let Err(error) = replace_file(&self.key, key.as_bytes(), 0o600) {
@@ -88,6 +119,16 @@ impl Files {
                                                                 key from its file");
         }
         Ok(())
+    }
+
+    fn add_key(&self, key: &str) -> io::Result<()> {
+        let old = fs::read_to_string(&self.key)?;
+        // The key is there already if an earlier attempt failed after this step.
+        if old.contains(key) {
+            return Ok(());
+        }
+        let both = format!("{}\n{key}", old.trim_end());
+        replace_file(&self.key, both.as_bytes(), 0o600)
     }
 }
 
@@ -109,6 +150,13 @@ pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
         .create_new(true)
         .mode(mode)
         .open(&draft)?;
+    // If root renews the files of a service, the service must still be able to read them.
+    if file.metadata()?.uid() == 0
+        && let Ok(old) = fs::metadata(path)
+        && old.uid() != 0
+    {
+        fchown(&file, Some(old.uid()), Some(old.gid()))?;
+    }
     file.write_all(contents)?;
     file.sync_all()?;
     fs::rename(&draft, path)?;
@@ -118,9 +166,7 @@ pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use quorate_transport::{Authority, Identity};
+    use quorate_transport::Identity;
 
     use super::*;
 

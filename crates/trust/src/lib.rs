@@ -27,10 +27,10 @@ use quorate_protocol::CertificateTimes;
 use quorate_transport::Validity;
 
 pub use files::{Files, replace_file};
-pub use quorate_transport::{Authority, NewKey};
+pub use quorate_transport::{Authority, Certificate, Identity, NewKey, PeerName};
 
 pub use client::CertificateClient;
-pub use manager::{CertificateHandle, CertificateManager, Signing};
+pub use manager::{CertificateHandle, CertificateManager};
 pub use renewal::renew_all;
 
 /// Converts the validity of a certificate to the form used in messages: when it was issued, when it

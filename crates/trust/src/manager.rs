@@ -1,41 +1,30 @@
 //! Manages the certificate of a running node, and answers certificate requests.
 
 use std::fmt::Display;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::path::PathBuf;
+use std::time::SystemTime;
 
 use bytes::Bytes;
+use quorate_access::audit::{self, Actor, Entry};
 use quorate_protocol::{
     CertificateAnswer, CertificateMessage, CertificateRequest, CertificateTimes, RequestId,
 };
 use quorate_ring::NodeId;
-use quorate_transport::{Authority, Credentials, Endpoint, Identity, NewKey, Sender};
+use quorate_transport::{Authority, Credentials, Endpoint, Identity, NewKey, Reloader, Sender};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use crate::files::{Contents, Files};
+use crate::files::Files;
 use crate::renewal::RenewalSchedule;
 use crate::{seconds, times};
-
-/// How often the files are checked, because other tools may replace them.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The maximum number of waiting requests. Each creates a key or writes a few files, and
 /// simultaneous requests are rare.
 const REQUESTS_WAITING_MAX: usize = 32;
 
-/// The CA's key and its use, for a node that signs certificates.
-#[derive(Clone, Debug)]
-pub struct Signing {
-    /// The authority itself.
-    pub authority: Arc<Authority>,
-    /// The validity of the certificates that this node signs.
-    pub valid: Duration,
-}
-
 /// The messages to the certificate manager.
 enum Command {
-    Request(RequestId, CertificateRequest, Sender),
+    Request(RequestId, CertificateRequest, Sender, Option<Entry>),
     CheckFiles,
 }
 
@@ -49,10 +38,13 @@ pub struct CertificateHandle {
 impl CertificateHandle {
     /// Lets the certificate manager answer a request that arrived on this connection.
     pub fn ask(&self, id: RequestId, request: CertificateRequest, reply_to: &Sender) {
-        let command = Command::Request(id, request, reply_to.clone());
-        if self.commands.try_send(command).is_err() {
+        let entry = begin_audit(&request, reply_to);
+        if let Ok(permit) = self.commands.try_reserve() {
+            permit.send(Command::Request(id, request, reply_to.clone(), entry));
+        } else {
             let why = "this node has too many pending certificate requests: try again shortly";
-            answer(reply_to, id, CertificateAnswer::Refused(why.to_owned()));
+            let refused = CertificateAnswer::Refused(why.to_owned());
+            answer(reply_to, id, refused, entry);
         }
     }
 
@@ -69,8 +61,28 @@ impl CertificateHandle {
     }
 }
 
-/// Sends an answer. The client may be gone.
-fn answer(reply_to: &Sender, id: RequestId, answer: CertificateAnswer) {
+/// Begins the audit entry of a request that changes something.
+fn begin_audit(request: &CertificateRequest, from: &Sender) -> Option<Entry> {
+    let action = match request {
+        CertificateRequest::Show => return None,
+        CertificateRequest::Prepare => "certificate.prepare",
+        CertificateRequest::Install(_) => "certificate.install",
+    };
+    let name = match from.peer() {
+        Identity::Client(name) => name.clone(),
+        node @ Identity::Node(_) => node.to_string(),
+    };
+    Some(Actor::quic(&name, from.remote_address()).begin_action(action))
+}
+
+/// Logs the outcome, and sends the response. The client may be gone.
+fn answer(reply_to: &Sender, id: RequestId, answer: CertificateAnswer, entry: Option<Entry>) {
+    if let Some(entry) = entry {
+        entry.finish_action(match &answer {
+            CertificateAnswer::Refused(why) => Some(why),
+            _ => None,
+        });
+    }
     let _ = reply_to.send(CertificateMessage::Answer(id, answer).encode());
 }
 
@@ -82,12 +94,12 @@ pub struct CertificateManager {
     id: NodeId,
     files: Files,
     endpoint: Endpoint,
-    signing: Option<Signing>,
+    /// The CA's directory, if this node has the key.
+    authority: Option<PathBuf>,
     /// The key that waits for its certificate. There is only one, so two simultaneous renewals sign
     /// the same key.
     pending_key: Option<NewKey>,
-    /// The contents of the files at the last check, or why they could not be read.
-    last_contents: Option<Result<Contents, String>>,
+    reloader: Reloader,
     /// The certificate for which a renewal reminder was already logged.
     reminded_for: CertificateTimes,
     commands: mpsc::Receiver<Command>,
@@ -104,18 +116,18 @@ impl CertificateManager {
         files: Files,
         credentials: &Credentials,
         endpoint: Endpoint,
-        signing: Option<Signing>,
+        authority: Option<PathBuf>,
     ) -> (Self, CertificateHandle) {
         let (sender, commands) = mpsc::channel(REQUESTS_WAITING_MAX);
         let (times_sender, times_receiver) = watch::channel(times(credentials.validity()));
         let manager = CertificateManager {
             node,
             id,
-            files,
+            files: files.clone(),
             endpoint,
-            signing,
+            authority,
             pending_key: None,
-            last_contents: None,
+            reloader: Reloader::new(move || files.read()),
             reminded_for: CertificateTimes::default(),
             commands,
             times: times_sender,
@@ -129,7 +141,9 @@ impl CertificateManager {
 
     /// Runs until the last [`CertificateHandle`] is gone.
     pub async fn run(mut self) {
-        let mut checks = interval(CHECK_INTERVAL);
+        // After a reopening of the database, the endpoint has the credentials of the first start.
+        self.reload().await;
+        let mut checks = interval(Reloader::INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut schedule = RenewalSchedule::new();
         let mut earliest = Instant::now();
@@ -137,15 +151,15 @@ impl CertificateManager {
             let renewal = earliest.max(Instant::now() + schedule.until_due(&self.times.borrow()));
             tokio::select! {
                 command = self.commands.recv() => match command {
-                    Some(Command::Request(id, request, reply_to)) => {
+                    Some(Command::Request(id, request, reply_to, entry)) => {
                         let answered = self.answer(request).await;
-                        answer(&reply_to, id, answered);
+                        answer(&reply_to, id, answered, entry);
                     }
-                    Some(Command::CheckFiles) => self.check_files().await,
+                    Some(Command::CheckFiles) => self.reload().await,
                     None => return,
                 },
                 _ = checks.tick() => self.check_files().await,
-                () = sleep_until(renewal), if self.signing.is_some() => {
+                () = sleep_until(renewal), if self.authority.is_some() => {
                     let renewed = self.renew().await;
                     if let Err(why) = &renewed {
                         tracing::warn!(node = self.node, why, "could not renew this node's \
@@ -198,7 +212,7 @@ impl CertificateManager {
             });
         };
         let key = next.pem();
-        let own = self.endpoint.name().clone();
+        let own = self.endpoint.credentials().name().clone();
         let installed = run_blocking(move || {
             let credentials = files.with(&certificate, &key)?;
             if *credentials.name() != own {
@@ -213,77 +227,69 @@ impl CertificateManager {
                      {error}"
                 )
             })?;
-            Ok((credentials, files.read()))
+            Ok(credentials)
         });
-        let (credentials, contents) = installed.await?;
+        let credentials = installed.await?;
         self.pending_key = None;
-        self.last_contents = Some(contents);
-        self.activate(&credentials)
+        self.endpoint.renew(&credentials).map_err(message)?;
+        self.publish(&credentials);
+        Ok(())
     }
 
-    fn activate(&mut self, credentials: &Credentials) -> Result<(), String> {
-        self.endpoint.renew(credentials).map_err(message)?;
+    fn publish(&self, credentials: &Credentials) {
         let times = times(credentials.validity());
-        if self.times.send_replace(times) == times {
-            return Ok(());
+        if self.times.send_replace(times) != times {
+            let until = times.until_text();
+            tracing::info!(
+                target: audit::TARGET,
+                node = self.node,
+                until,
+                "a new certificate is in use"
+            );
         }
-        let until = times.until_text();
-        tracing::info!(node = self.node, until, "a new certificate is in use");
-        Ok(())
     }
 
     /// Renews this node's own certificate with the CA's key.
     async fn renew(&mut self) -> Result<(), String> {
         let request = self.prepare()?;
-        let signing = self
-            .signing
-            .as_ref()
-            .ok_or("this node does not have the CA's key")?;
+        let dir = self.authority.clone();
+        let authority = load_authority(dir.ok_or("this node does not have the CA's key")?).await?;
         let own = Identity::Node(self.id.0);
-        let signed = signing.authority.sign(&request, &own, signing.valid);
+        let enrollment = self.endpoint.credentials().name().enrollment;
+        let signed = authority.sign(&request, &own, enrollment, authority.lifetime());
         self.install(signed.map_err(message)?).await
     }
 
-    /// Checks whether the files were replaced, and uses the new certificate if it is valid.
-    async fn check_files(&mut self) {
-        let (files, seen) = (self.files.clone(), self.last_contents.take());
-        let (found, loaded) = run_blocking(move || {
-            let found = files.read();
-            let has_changed = seen.is_none_or(|seen| seen != found);
-            let loaded = has_changed.then(|| files.load().map_err(message));
-            (found, loaded)
-        })
-        .await;
-        self.last_contents = Some(found);
-        let used = match loaded {
-            Some(Ok(credentials)) => self.activate(&credentials),
-            Some(Err(why)) => Err(why),
-            None => Ok(()),
-        };
-        let own = *self.times.borrow();
-        let until = own.until_text();
-        if let Err(why) = used {
-            tracing::warn!(
-                node = self.node,
-                why,
-                until,
-                "the certificate files have changed but are not usable: the previous certificate \
-                 stays in use"
-            );
+    async fn reload(&mut self) {
+        if let Some(credentials) = self.reloader.reload(&self.endpoint).await {
+            self.publish(&credentials);
         }
+    }
+
+    /// Loads replaced files, and logs a reminder if the certificate is due.
+    async fn check_files(&mut self) {
+        if let Some(credentials) = self.reloader.poll(&self.endpoint).await {
+            self.publish(&credentials);
+        }
+        let own = *self.times.borrow();
         if own.is_due(seconds(SystemTime::now()))
             && self.reminded_for != own
-            && self.signing.is_none()
+            && self.authority.is_none()
         {
             self.reminded_for = own;
             tracing::warn!(
                 node = self.node,
-                until,
+                until = own.until_text(),
                 "this node's certificate is due for renewal: run `quorate certificates renew` on \
                  the machine that has the CA's key"
             );
         }
     }
+}
+
+/// Each renewal reads the CA again, because it may have been rotated.
+pub(crate) async fn load_authority(dir: PathBuf) -> Result<Authority, String> {
+    run_blocking(move || Authority::load(&dir).map_err(message)).await
 }
 
 fn message(error: impl Display) -> String {

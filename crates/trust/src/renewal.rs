@@ -2,15 +2,17 @@
 //! due.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use quorate_protocol::{Backoff, CertificateTimes};
 use quorate_ring::{NodeId, NodeSpec};
+use quorate_transport::Endpoint;
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::manager::Signing;
+use crate::manager::load_authority;
 use crate::{CertificateClient, seconds};
 
 /// Each node is checked at least this often. It may have got another certificate or another disk
@@ -65,10 +67,12 @@ impl RenewalSchedule {
 ///
 /// `members` must be the nodes of the live layouts, with the addresses in these layouts. Addresses
 /// from gossip are not safe. A thief of a node's key and certificate could announce any address,
-/// and have the certificate renewed for ever.
+/// and have the certificate renewed for ever. Nodes that `endpoint` knows as revoked are not
+/// renewed. `authority` is the CA's directory.
 pub async fn renew_all(
     node: String,
-    signing: Signing,
+    authority: PathBuf,
+    endpoint: Endpoint,
     mut members: watch::Receiver<Vec<NodeSpec>>,
 ) {
     let mut next: BTreeMap<NodeId, (Instant, RenewalSchedule)> = BTreeMap::new();
@@ -83,7 +87,7 @@ pub async fn renew_all(
             if *at > now {
                 continue;
             }
-            let found = renew_if_due(&signing, spec, schedule).await;
+            let found = renew_if_due(&authority, &endpoint, spec, schedule).await;
             let mut pause = schedule.after(found.is_ok());
             match found {
                 Ok(times) => pause = pause.max(schedule.until_due(&times)),
@@ -115,16 +119,19 @@ pub async fn renew_all(
 /// Renews a node's certificate if it is due. Returns the validity of the node's current
 /// certificate.
 async fn renew_if_due(
-    signing: &Signing,
+    dir: &Path,
+    endpoint: &Endpoint,
     spec: &NodeSpec,
     schedule: &RenewalSchedule,
 ) -> Result<CertificateTimes, String> {
-    let client = CertificateClient::with_authority(&signing.authority)?;
+    let authority = load_authority(dir.to_owned()).await?;
+    let client = CertificateClient::with_authority(&authority)?;
+    client.revoke(&endpoint.revocations());
     let found = client.show(spec).await?;
     if !schedule.until_due(&found).is_zero() {
         return Ok(found);
     }
-    let renewed = client.renew(spec, &signing.authority, signing.valid);
+    let renewed = client.renew(spec, &authority, authority.lifetime());
     let renewed = renewed.await?;
     let until = renewed.until_text();
     tracing::info!(peer = spec.name, until, "renewed a certificate");

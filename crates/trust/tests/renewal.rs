@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::{CertificateMessage, CertificateTimes};
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_transport::{Authority, Credentials, Endpoint, Expected, Identity, Tuning};
-use quorate_trust::{
-    CertificateClient, CertificateHandle, CertificateManager, Files, Signing, renew_all,
+use quorate_transport::{
+    Authority, Credentials, Endpoint, Expected, Identity, PemText, Reloader, Tuning,
 };
+use quorate_trust::{CertificateClient, CertificateHandle, CertificateManager, Files, renew_all};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -56,7 +56,7 @@ struct Node {
 impl Cluster {
     fn new() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::create(7).unwrap();
+        let authority = Authority::create(7).unwrap().with_lifetime(HOUR);
         authority.save(&dir.path().join("ca")).unwrap();
         Cluster { dir, authority }
     }
@@ -65,15 +65,8 @@ impl Cluster {
         self.dir.path().join("ca")
     }
 
-    fn signing(&self, valid: Duration) -> Signing {
-        Signing {
-            authority: Authority::load(&self.ca()).unwrap().into(),
-            valid,
-        }
-    }
-
     /// A node that only answers certificate requests.
-    fn node(&self, id: u64, valid: Duration, signing: Option<Signing>) -> Node {
+    fn node(&self, id: u64, valid: Duration, signing: Option<PathBuf>) -> Node {
         let own = self.dir.path().join(format!("node-{id}"));
         std::fs::create_dir(&own).unwrap();
         let files = Files {
@@ -253,12 +246,13 @@ fn a_node_with_the_ca_key_renews_certificates_when_they_are_due() {
         let cluster = Cluster::new();
         let (members, others) = watch::channel(Vec::new());
         let short = Duration::from_secs(9);
-        let signing = cluster.signing(HOUR);
+        let signing = cluster.ca();
         let authority = cluster.node(1, short, Some(signing.clone()));
         let due = cluster.node(2, short, None);
         let fresh = cluster.node(3, DAY, None);
         let began = Instant::now();
-        tokio::spawn(renew_all("node-1".to_owned(), signing, others));
+        let endpoint = authority.endpoint.clone();
+        tokio::spawn(renew_all("node-1".to_owned(), signing, endpoint, others));
         members.send_replace(vec![due.spec.clone(), fresh.spec.clone()]);
         until(|| {
             let renewed = |node: &Node| valid(&node.handle.times()) == HOUR;
@@ -268,5 +262,51 @@ fn a_node_with_the_ca_key_renews_certificates_when_they_are_due() {
         let took = began.elapsed();
         assert!(took > short / 3 && took < short, "after {took:?}");
         assert_eq!(valid(&fresh.handle.times()), DAY);
+    });
+}
+
+#[test]
+fn online_and_offline_renewals_keep_the_enrollment() {
+    run(async {
+        let cluster = Cluster::new();
+        let node = cluster.node(1, HOUR, None);
+        let mut name = node.endpoint.name().clone();
+        name.enrollment = 7;
+        node.files.renew(&cluster.authority, &name, HOUR).unwrap();
+        node.handle.check_files();
+        until(|| *node.endpoint.credentials().name() == name).await;
+        let certificates = CertificateClient::with_authority(&cluster.authority).unwrap();
+        let renewed = certificates.renew(&node.spec, &cluster.authority, DAY);
+        assert_eq!(valid(&renewed.await.unwrap()), DAY);
+        assert_eq!(*load(&node.files).name(), name);
+    });
+}
+
+#[test]
+fn a_half_written_ca_file_is_not_loaded() {
+    run(async {
+        let cluster = Cluster::new();
+        let files = cluster.node(1, HOUR, None).files;
+        let endpoint = Endpoint::dialler(&load(&files), calm()).unwrap();
+        let ca = files.ca.clone();
+        let mut reloader = Reloader::new(move || {
+            let read = |path: &Path| PemText::read(path, "a file");
+            Ok([
+                read(&files.ca)?,
+                read(&files.certificate)?,
+                read(&files.key)?,
+            ])
+        });
+        let old = text(&ca);
+        let both = old.clone() + Authority::create(7).unwrap().certificate_pem();
+        let torn = &both[..both.len() - 100];
+        let (old, both) = (old.as_str(), both.as_str());
+        for (step, contents) in ["", "", torn, torn, both, both, old, both]
+            .iter()
+            .enumerate()
+        {
+            std::fs::write(&ca, contents).unwrap();
+            assert_eq!(reloader.poll(&endpoint).await.is_some(), step == 5);
+        }
     });
 }

@@ -50,8 +50,8 @@ spec:
           labelSelector:
             matchLabels: *labels
       initContainers:
-        # Creates the node's files in an empty volume, and lets the node join. Only this container
-        # has the CA's key.
+        # Creates the node's files in an empty volume, and lets the node join. Later it renews the
+        # node's certificate if that is due. Only this container has the CA's key.
         - name: prepare
           image: quorate:0.2.0-dev
           args:
@@ -61,6 +61,7 @@ spec:
             - --name=$(POD_NAME)
             - --host=$(POD_NAME).nodes
             - --zone=$(ZONE)
+            - --client-dir=/run/quorate
           env:
             - name: POD_NAME
               valueFrom:
@@ -82,6 +83,8 @@ spec:
               readOnly: true
             - name: data
               mountPath: /var/lib/quorate
+            - name: client
+              mountPath: /run/quorate
       containers:
         - name: quorate
           image: quorate:0.2.0-dev
@@ -95,7 +98,7 @@ spec:
                   fieldPath: metadata.name
             # For commands such as: kubectl exec node-1 -- quorate status
             - name: QUORATE_CONFIG
-              value: /var/lib/quorate/node/client.toml
+              value: /run/quorate/client.toml
             - name: QUORATE_HTTP_LISTEN
               value: "[::]:8080"
             - name: QUORATE_HTTP_AUTHENTICATION
@@ -139,7 +142,15 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/quorate
+            - name: client
+              mountPath: /run/quorate
+              readOnly: true
       volumes:
+        # The administrator's key stays in memory, so a disk or a snapshot does not contain it.
+        - name: client
+          emptyDir:
+            medium: Memory
+            sizeLimit: 1Mi
         - name: cluster
           secret:
             secretName: quorate

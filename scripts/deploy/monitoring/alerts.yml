@@ -187,7 +187,7 @@ groups:
           description: >-
             The certificate of {{ $labels.instance }} is due for renewal. When it has expired, the
             node cannot connect with others.
-          runbook_url: docs/operating/maintenance.md#certificates
+          runbook_url: docs/operating/certificates.md#renew-certificates
 
       - alert: QuorateBackupsFail
         # No node could make a backup, or the latest one is old or partial. If you set

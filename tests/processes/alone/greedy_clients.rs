@@ -49,7 +49,7 @@ async fn read_response(mut stream: TcpStream) -> (u16, usize) {
 }
 
 /// The most memory that a process has used since its start or the last reset, in bytes.
-fn peak_memory(process: u32) -> usize {
+pub(super) fn peak_memory(process: u32) -> usize {
     let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kibibytes = line.and_then(|line| line.trim().strip_suffix(" kB"));

@@ -4,6 +4,7 @@
 mod admission;
 mod availability;
 mod greedy_clients;
+mod greedy_quic;
 mod large_set;
 mod overload;
 mod slow_disk;

@@ -3,14 +3,13 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Subcommand;
-use quorate_access::{
-    ACCESS_KEY, AccessTable, BucketPattern, Credential, Grant, Role, has_all_roles,
-};
+use quorate_access::{ACCESS_KEY, AccessTable, BucketPattern, Credential, Grant, Role};
 use quorate_client::Client;
 use quorate_protocol::{CLUSTER_BUCKET, Quorum};
 use rand::RngCore as _;
 use serde_json::json;
 
+use super::revoke::Revoke;
 use crate::failure::Failure;
 use crate::options::{ClusterArgs, duration};
 use crate::output::{self, Format};
@@ -93,16 +92,6 @@ struct List {
     /// Also list revoked and expired credentials
     #[arg(long)]
     all: bool,
-
-    #[command(flatten)]
-    cluster: ClusterArgs,
-}
-
-/// Revoke a token or a client certificate
-#[derive(clap::Args)]
-struct Revoke {
-    /// The name of the credential
-    name: String,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -191,34 +180,6 @@ fn row(credential: &Credential, now_s: u64) -> [String; 6] {
     ]
 }
 
-impl Revoke {
-    fn run(self, format: Format) -> Result<(), Failure> {
-        if has_all_roles(&self.name) {
-            return Err(Failure::Usage(format!(
-                "{} cannot be revoked, because it is not in the list of credentials",
-                self.name
-            )));
-        }
-        let revoked = runtime::block_on(async {
-            let client = self.cluster.connect().await?;
-            change(&client, |table| Ok(table.revoke(&self.name, now_s()))).await
-        })?;
-        if revoked == 0 {
-            return Err(Failure::NotFound(format!(
-                "there is no valid credential named {}: see quorate access list",
-                self.name
-            )));
-        }
-        match format {
-            Format::Json => output::json(&json!({ "revoked": self.name })),
-            Format::Table => output::line(&format!(
-                "Revoked {}. Nodes refuse it within a few seconds.",
-                self.name
-            )),
-        }
-    }
-}
-
 /// The failure of a command that was given no role.
 pub(crate) fn no_role() -> Failure {
     let names = Role::ALL.map(Role::name).join(", ");
@@ -231,7 +192,7 @@ pub(crate) fn now_s() -> u64 {
 }
 
 /// Reads the credentials, and the context to replace them.
-async fn read(client: &Client) -> Result<(AccessTable, Option<bytes::Bytes>), Failure> {
+pub(crate) async fn read(client: &Client) -> Result<(AccessTable, Option<bytes::Bytes>), Failure> {
     // Fallbacks may not have the table, so only primaries count.
     let found = client
         .bucket(CLUSTER_BUCKET)
@@ -243,8 +204,14 @@ async fn read(client: &Client) -> Result<(AccessTable, Option<bytes::Bytes>), Fa
     };
     let mut table = AccessTable::default();
     for sibling in &found.siblings {
-        table.merge(AccessTable::decode(&sibling.value.data).map_err(Failure::new)?);
+        // An invalid version must not block all further changes. The next one replaces it.
+        match AccessTable::decode(&sibling.value.data) {
+            Ok(version) => table.merge(version),
+            Err(why) => output::remark(&format!("{why}; ignoring this version")),
+        }
     }
+    let revoked = client.revocations().await.map_err(Failure::new)?;
+    table.mark_revoked(&revoked, now_s());
     Ok((table, Some(found.context)))
 }
 

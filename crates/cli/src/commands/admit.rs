@@ -68,6 +68,7 @@ impl Admit {
             host: self.host,
             port: self.port,
         };
+        super::certificates::remark_if_external(&self.dir.join("ca"));
         if let Some(count) = self.nodes {
             let made = quorate_server::admit_machine(&self.dir, &options, count);
             let made = made.map_err(Failure::new)?;

@@ -1,17 +1,20 @@
 //! `quorate certificates`: shows how long the nodes' certificates are valid, and renews them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Subcommand;
-use quorate_access::AccessTable;
+use quorate_access::{AccessTable, OPERATOR};
+use quorate_client::Pem;
 use quorate_protocol::CertificateTimes;
 use quorate_ring::NodeSpec;
-use quorate_trust::{Authority, CertificateClient};
+use quorate_server::Membership;
+use quorate_trust::{Authority, Certificate, CertificateClient, Files, Identity};
 use serde::Serialize;
 
 use super::access::{self, GrantArgs};
 use super::cluster::all_nodes;
+use super::enrollment;
 use crate::failure::Failure;
 use crate::options::{AuthorityArgs, ClusterArgs, ValidityArgs};
 use crate::output::{self, Format};
@@ -36,6 +39,7 @@ pub(crate) struct Certificates {
 enum Command {
     Renew(Renew),
     Issue(Issue),
+    CreateCa(CreateCa),
 }
 
 impl Certificates {
@@ -44,16 +48,17 @@ impl Certificates {
             None => show(&self.cluster, format),
             Some(Command::Renew(renew)) => renew.run(format),
             Some(Command::Issue(issue)) => issue.run(format),
+            Some(Command::CreateCa(create)) => create.run(format),
         }
     }
 }
 
-/// Renew certificates of running nodes, on the machine that has the CA's key
+/// Renew certificates, on the machine that has the CA's key
 ///
-/// Without NODE, it renews all certificates that are due. A certificate is due if less than 30 days
-/// and less than a third of its lifetime are left. Each node makes a new private key, which never
-/// leaves the node. It uses the new certificate at once, and no connection breaks. The exit code is
-/// 1 if a node cannot be reached.
+/// Without NODE, it renews the certificates of all running nodes that are due. A certificate is due
+/// if less than 30 days and less than a third of its lifetime are left. Each node makes a new
+/// private key, which never leaves the node. It uses the new certificate at once, and no connection
+/// breaks. The exit code is 1 if a node cannot be reached.
 #[derive(clap::Args)]
 struct Renew {
     /// The names of nodes to renew, due or not
@@ -68,6 +73,11 @@ struct Renew {
     /// node's configuration
     #[arg(long, value_name = "HOST:PORT", requires = "nodes")]
     at: Option<String>,
+
+    /// Renew the files of the node or client in each DIR, even if they have expired, without
+    /// contacting the cluster [default: those of client.toml]
+    #[arg(long, value_name = "DIR", num_args = 0.., conflicts_with_all = ["nodes", "all", "at"])]
+    offline: Option<Vec<PathBuf>>,
 
     #[command(flatten)]
     validity: ValidityArgs,
@@ -85,10 +95,10 @@ struct Renew {
 /// use the client library. `quorate access revoke` revokes the certificate. If you issue a second
 /// one with the same name, both get the new roles.
 ///
-/// Without --role, it is for a node whose certificate has expired. Such a node is unreachable, so
-/// the new certificate must be copied to it. There, node.pem and node.key replace the certificate
-/// and the key that the node's configuration names. A running node loads them within a minute, or
-/// at once on SIGHUP.
+/// The name `cli` needs no --role, and no valid certificate. It restores an administrator's access.
+///
+/// Any other name without --role is a node that has lost its files or was removed. On its host,
+/// node.pem and node.key replace the certificate and the key that its configuration names.
 #[derive(clap::Args)]
 struct Issue {
     /// The name of the client or the node
@@ -96,6 +106,11 @@ struct Issue {
 
     /// The directory for the files
     dir: PathBuf,
+
+    /// The enrollment of a node or of `cli`; the file REVOKED in a node's data directory has the
+    /// lowest valid one [default: ask the cluster]
+    #[arg(long, value_name = "N", conflicts_with = "roles")]
+    enrollment: Option<u64>,
 
     #[command(flatten)]
     grant: GrantArgs,
@@ -108,6 +123,118 @@ struct Issue {
 
     #[command(flatten)]
     cluster: ClusterArgs,
+}
+
+/// Create a new CA, as the first step of a CA rotation
+///
+/// It writes ca.pem, ca.key and ca.conf to DIR, and does not change the cluster. The guide
+/// docs/operating/certificates.md has the further steps.
+#[derive(clap::Args)]
+struct CreateCa {
+    /// The directory for the files
+    dir: PathBuf,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+impl CreateCa {
+    fn run(self, format: Format) -> Result<(), Failure> {
+        // The old CA may have expired, or its key may be lost.
+        let own = Certificate::read(&client_files(&self.cluster)?.certificate);
+        let new = Authority::create(own.map_err(Failure::new)?.name.cluster);
+        let saved = new.and_then(|new| new.save(&self.dir));
+        saved.map_err(Failure::new)?;
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "ca": self.dir })),
+            Format::Table => output::line(&format!("Wrote a new CA to {}.", self.dir.display())),
+        }
+    }
+}
+
+/// The certificate files that client.toml names.
+fn client_files(cluster: &ClusterArgs) -> Result<Files, Failure> {
+    let config = cluster.load()?;
+    match (config.ca, config.certificate, config.key) {
+        (Pem::File(ca), Pem::File(certificate), Pem::File(key)) => Ok(Files {
+            ca,
+            certificate,
+            key,
+        }),
+        _ => Err(Failure::new(
+            "client.toml contains PEM text: move it into files",
+        )),
+    }
+}
+
+/// The certificate files in the directory of a node or a client.
+fn files_in(dir: &Path) -> Result<Files, Failure> {
+    let candidates = [
+        Files::in_dir(dir, "node"),
+        Files::in_dir(dir, "client"),
+        Files::in_dir(&dir.join("client"), "client"),
+    ];
+    let found = candidates.into_iter().find(|f| f.certificate.exists());
+    found
+        .ok_or_else(|| Failure::NotFound(format!("no node.pem or client.pem in {}", dir.display())))
+}
+
+/// A warning if this command's own certificate is due for renewal.
+pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<String> {
+    let own = cluster.load().ok()?.credentials().ok()?;
+    own.validity().is_due().then(|| {
+        format!(
+            "The certificate of {} expires at {}. Renew it with `quorate certificates renew \
+             --offline` on the machine that has the CA's key.",
+            own.name().identity,
+            quorate_trust::times(own.validity()).until_text()
+        )
+    })
+}
+
+/// Explains the next step if the CA in this directory is external.
+pub(crate) fn remark_if_external(ca: &Path) {
+    if Authority::load(ca).is_ok_and(|authority| authority.is_external()) {
+        output::remark(
+            "Have your CA sign each new node.csr or client.csr with its extensions, and save the \
+             certificate beside it as node.pem or client.pem.",
+        );
+    }
+}
+
+/// The lifetime of a new certificate.
+fn lifetime(validity: ValidityArgs, authority: &Authority) -> Result<Duration, Failure> {
+    match validity.valid()? {
+        Some(_) if authority.is_external() => Err(Failure::Usage(
+            "--valid has no effect: the external CA sets the lifetime".to_owned(),
+        )),
+        valid => Ok(valid.unwrap_or(authority.lifetime())),
+    }
+}
+
+/// The file that a command has written for these files: the certificate, or its signing request.
+fn written(files: &Files, authority: &Authority) -> PathBuf {
+    if authority.is_external() {
+        files.request()
+    } else {
+        files.certificate.clone()
+    }
+}
+
+/// Renews a certificate on disk. Returns its identity.
+fn renew_files(files: &Files, authority: &Authority, valid: Duration) -> Result<Identity, Failure> {
+    let old = Certificate::read(&files.certificate).map_err(Failure::new)?;
+    // Otherwise the owner of the files could choose any identity and enrollment.
+    if old.name.cluster != authority.cluster() || !old.is_issued_by(authority.certificate_pem()) {
+        return Err(Failure::new(format!(
+            "untrusted certificate: no CA of this cluster has issued {}; create a new one with \
+             `quorate certificates issue`",
+            files.certificate.display()
+        )));
+    }
+    let renewed = files.renew(authority, &old.name, valid);
+    renewed.map_err(Failure::new)?;
+    Ok(old.name.identity)
 }
 
 /// The state of a node's certificate.
@@ -186,19 +313,51 @@ fn show(cluster: &ClusterArgs, format: Format) -> Result<(), Failure> {
 }
 
 impl Renew {
+    fn run_offline(&self, dirs: &[PathBuf], format: Format) -> Result<(), Failure> {
+        let ca = self.authority.dir(&self.cluster)?;
+        let authority = Authority::load(&ca).map_err(Failure::new)?;
+        let valid = lifetime(self.validity, &authority)?;
+        let all: Vec<Files> = match dirs {
+            [] => vec![client_files(&self.cluster)?],
+            _ => dirs
+                .iter()
+                .map(|dir| files_in(dir))
+                .collect::<Result<_, _>>()?,
+        };
+        let mut paths = Vec::new();
+        for files in &all {
+            let identity = renew_files(files, &authority, valid)?;
+            let path = written(files, &authority);
+            if format == Format::Table {
+                output::line(&format!("Wrote {} for {identity}.", path.display()))?;
+            }
+            paths.push(path);
+        }
+        remark_if_external(&ca);
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "files": paths })),
+            Format::Table => Ok(()),
+        }
+    }
+
     fn run(self, format: Format) -> Result<(), Failure> {
+        if let Some(dirs) = &self.offline {
+            return self.run_offline(dirs, format);
+        }
         if self.at.is_some() && self.nodes.len() > 1 {
             return Err(Failure::Usage(
                 "--at is the address of one node: name only that node".to_owned(),
             ));
         }
-        let valid = self.validity.valid()?.unwrap_or(Duration::MAX);
         let authority = Authority::load(&self.authority.dir(&self.cluster)?);
         let authority = authority.map_err(Failure::new)?;
+        let valid = lifetime(self.validity, &authority)?;
         let found = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let certificates =
                 CertificateClient::with_authority(&authority).map_err(Failure::new)?;
+            let revocations = client.latest_revocations().await.map_err(Failure::new)?;
+            certificates.revoke(&revocations);
             let mut nodes = all_nodes(&client).await?;
             if let Some(unknown) = self
                 .nodes
@@ -236,16 +395,22 @@ impl Renew {
 
 impl Issue {
     fn run(self, format: Format) -> Result<(), Failure> {
-        if !self.grant.roles.is_empty() {
-            return self.for_client(format);
-        }
-        if !self.grant.buckets.is_empty() {
+        if self.grant.roles.is_empty() && !self.grant.buckets.is_empty() {
             return Err(access::no_role());
         }
-        let dir = self.authority.dir(&self.cluster)?;
-        let valid = self.validity.valid()?.unwrap_or(Duration::MAX);
-        quorate_server::issue(&dir, &self.name, valid, &self.dir).map_err(Failure::new)?;
-        let (certificate, key) = (self.dir.join("node.pem"), self.dir.join("node.key"));
+        let ca = self.authority.dir(&self.cluster)?;
+        let authority = Authority::load(&ca).map_err(Failure::new)?;
+        let valid = lifetime(self.validity, &authority)?;
+        remark_if_external(&ca);
+        if !self.grant.roles.is_empty() || self.name == OPERATOR {
+            return self.for_client(&ca, &authority, valid, format);
+        }
+        let identity = quorate_server::admitted_identity(&ca, &self.name).map_err(Failure::new)?;
+        let enrollment = self.current_enrollment(&ca, &authority, &identity);
+        quorate_server::issue(&ca, &self.name, enrollment, valid, &self.dir)
+            .map_err(Failure::new)?;
+        let files = Files::in_dir(&self.dir, "node");
+        let (certificate, key) = (written(&files, &authority), files.key);
         match format {
             Format::Json => {
                 output::json(&serde_json::json!({ "certificate": certificate, "key": key }))
@@ -259,16 +424,66 @@ impl Issue {
         }
     }
 
-    fn for_client(self, format: Format) -> Result<(), Failure> {
-        let ca = self.authority.dir(&self.cluster)?;
-        let valid = self.validity.valid()?;
+    /// Asks the nodes with the CA's key if there is one, so that no client certificate is needed.
+    fn current_enrollment(&self, ca: &Path, authority: &Authority, identity: &Identity) -> u64 {
+        if let Some(enrollment) = self.enrollment {
+            return enrollment;
+        }
+        let mut addresses = match self.cluster.load() {
+            Ok(config) => config.endpoints,
+            Err(_) => self.cluster.endpoints.clone(),
+        };
+        for node in membership(ca).map_or(Vec::new(), |found| found.members) {
+            if !addresses.contains(&node.quic) {
+                addresses.push(node.quic);
+            }
+        }
+        let current = runtime::block_on(async {
+            if authority.is_external() {
+                enrollment::ask(&self.cluster.connect().await?, identity).await
+            } else {
+                enrollment::current(authority, &addresses, identity).await
+            }
+        });
+        current.unwrap_or_else(|_| {
+            output::remark(&format!(
+                "Using enrollment 0, because no node could be asked. If {} was ever revoked, \
+                 repeat this with --enrollment.",
+                self.name
+            ));
+            0
+        })
+    }
+
+    /// Writes the files of a client, and adds its roles to the access table.
+    async fn enroll(&self, ca: &Path, valid: Duration) -> Result<(), Failure> {
         let now_s = access::now_s();
-        let expires_s = valid.map(|valid| now_s.saturating_add(valid.as_secs()));
+        // Only an explicit --valid also ends the roles, because renewals do not extend them.
+        let explicit = self.validity.valid()?;
+        let expires_s = explicit.map(|valid| now_s.saturating_add(valid.as_secs()));
         // First check the name and the roles with an empty table. The cluster's table is changed
         // last. So if a step fails, an existing certificate with this name keeps its roles.
         AccessTable::default()
             .add_certificate(&self.name, self.grant.grant(), now_s, expires_s)
             .map_err(Failure::new)?;
+        let client = self.cluster.connect().await?;
+        let enrollment = enrollment::for_client(&client, &self.name).await?;
+        let layout = client.layout();
+        quorate_server::issue_client(ca, &self.name, enrollment, valid, &layout, &self.dir)
+            .map_err(Failure::new)?;
+        access::change(&client, |table| {
+            table.enroll_certificate(&self.name, enrollment, self.grant.grant(), now_s, expires_s)
+        })
+        .await
+    }
+
+    fn for_client(
+        &self,
+        ca: &Path,
+        authority: &Authority,
+        valid: Duration,
+        format: Format,
+    ) -> Result<(), Failure> {
         let config = self.dir.join("client.toml");
         if config.exists() {
             return Err(Failure::new(format!(
@@ -276,16 +491,16 @@ impl Issue {
                 config.display()
             )));
         }
-        runtime::block_on(async {
-            let client = self.cluster.connect().await?;
-            let (layout, valid) = (client.layout(), valid.unwrap_or(Duration::MAX));
-            quorate_server::issue_client(&ca, &self.name, valid, &layout, &self.dir)
+        if self.grant.roles.is_empty() {
+            let membership = membership(ca)?;
+            let identity = Identity::Client(OPERATOR.to_owned());
+            let enrollment = self.current_enrollment(ca, authority, &identity);
+            let layout = membership.layout();
+            quorate_server::issue_client(ca, OPERATOR, enrollment, valid, layout, &self.dir)
                 .map_err(Failure::new)?;
-            access::change(&client, |table| {
-                table.add_certificate(&self.name, self.grant.grant(), now_s, expires_s)
-            })
-            .await
-        })?;
+        } else {
+            runtime::block_on(self.enroll(ca, valid))?;
+        }
         match format {
             Format::Json => output::json(&serde_json::json!({ "config": config })),
             Format::Table => output::line(&format!(
@@ -295,4 +510,10 @@ impl Issue {
             )),
         }
     }
+}
+
+/// The membership record in or beside the CA's directory.
+fn membership(ca: &Path) -> Result<Membership, Failure> {
+    let found = Membership::read(ca).or_else(|_| Membership::read(&ca.join("..")));
+    found.map_err(Failure::new)
 }

@@ -58,6 +58,13 @@ pub(crate) struct Init {
     #[command(flatten)]
     validity: ValidityArgs,
 
+    /// Use the CA in this directory, such as a company's intermediate CA [default: create one]
+    ///
+    /// The directory contains ca.pem and ca.key. Without ca.key, certificates are signed elsewhere,
+    /// and commands write signing requests (*.csr) in their place.
+    #[arg(long, value_name = "DIR")]
+    ca: Option<PathBuf>,
+
     /// Do nothing if the directory already contains a cluster
     #[arg(long)]
     if_missing: bool,
@@ -84,6 +91,7 @@ impl Init {
             partitions: self.partitions,
             regions: self.regions,
             hosts: self.host,
+            ca: self.ca,
             base_port: self.base_port,
             valid: self
                 .validity
@@ -91,6 +99,7 @@ impl Init {
                 .unwrap_or(InitOptions::default().valid),
         };
         let report = quorate_server::init(&self.dir, &options).map_err(Failure::new)?;
+        super::certificates::remark_if_external(&self.dir.join("ca"));
         if format == Format::Json {
             return output::json(&report);
         }

@@ -2,14 +2,15 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::time::Duration;
 
-use quorate_ring::NodeSpec;
+use quorate_access::OPERATOR;
+use quorate_server::{Container, saved_revocations};
+use quorate_trust::Identity;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::cluster;
+use super::{cluster, enrollment};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -20,14 +21,17 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// Make the files of a node in a container, and add the node to the cluster
 ///
-/// Run it before `quorate server`, in a container of its own, because it needs the CA's key. If DIR
-/// exists, the command does nothing. Otherwise it writes NAME.toml, client.toml and their files to
-/// DIR. A node that is not in the first layout joins: the command waits until the cluster can
-/// change, and applies the change at once. Start the node directly afterwards.
+/// Run it before `quorate server`, in a container of its own, because it needs the CA's key. It
+/// writes NAME.toml and its files to DIR. A node that is not in the first layout joins: the command
+/// waits until the cluster can change, and applies the change at once. Start the node directly
+/// afterwards.
+///
+/// If DIR exists, the command updates the node's trusted CAs, and renews its certificate if that is
+/// due or was signed by a previous CA.
 #[derive(clap::Args)]
 pub(crate) struct Prepare {
     /// The directory that `quorate init` made, or one with copies of its files layout.json,
-    /// ca/ca.pem, ca/ca.key and ca/secret
+    /// ca/ca.pem, ca/ca.key, ca/ca.conf and ca/secret
     cluster: PathBuf,
 
     /// The directory for the node's files and data
@@ -44,59 +48,113 @@ pub(crate) struct Prepare {
     /// The node's failure domain, if it joins [default: the node's name]
     #[arg(long)]
     zone: Option<String>,
+
+    /// Also write a client.toml with all roles to this directory, which should be in memory
+    #[arg(long, value_name = "DIR")]
+    client_dir: Option<PathBuf>,
 }
 
 impl Prepare {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        if self.dir.exists() {
-            output::remark(&format!("{} exists already", self.dir.display()));
-            return Ok(());
-        }
-        // DIR appears with all of its files or not at all.
         let dir = std::path::absolute(&self.dir);
         let dir = dir.map_err(|error| Failure::io("use the directory", &error))?;
-        let parent = dir.parent().unwrap_or(Path::new("/"));
-        let staging = tempfile::tempdir_in(parent);
-        let staging = staging.map_err(|error| Failure::io("make a directory", &error))?;
         // Kubernetes passes an empty text if it does not know the zone.
         let zone = self.zone.as_deref().filter(|zone| !zone.is_empty());
-        let made = staging.path();
-        let prepared = quorate_server::prepare(&self.cluster, made, &self.name, &self.host, zone);
-        let (node, is_first) = prepared.map_err(Failure::new)?;
-        if !is_first {
-            let cluster = ClusterArgs {
-                config: Some(made.join("client.toml")),
-                endpoints: Vec::new(),
-                client_region: None,
-            };
-            runtime::block_on(add(&cluster, &node))?;
-        }
-        let moved = fs::rename(made, &dir).and_then(|()| fs::File::open(parent)?.sync_all());
-        moved.map_err(|error| Failure::io("move the files to their directory", &error))?;
-        let name = &node.name;
+        let container = Container::new(&self.cluster, &self.name, &self.host, zone);
+        let container = container.map_err(Failure::new)?;
+        let state = runtime::block_on(async {
+            // The first process of a container ignores signals that it does not handle.
+            let stop = runtime::stop_signal()?;
+            tokio::select! {
+                state = Box::pin(self.prepare(&container, &dir)) => state,
+                signal = stop => Err(Failure::new(format!("stopped by {signal}"))),
+            }
+        })?;
+        let name = &self.name;
         let config = dir.join(format!("{name}.toml"));
         match format {
             Format::Json => output::json(&json!({ "name": name, "config": config })),
-            Format::Table => output::line(&format!("{name} is made: {}", config.display())),
+            Format::Table => output::line(&format!("{name} {state}: {}", config.display())),
+        }
+    }
+
+    /// Returns what has happened to the node, for the output.
+    async fn prepare(&self, container: &Container, dir: &Path) -> Result<&'static str, Failure> {
+        let state = if !dir.exists() {
+            self.create(container, dir).await?;
+            "is made"
+        } else if container.renew(dir).map_err(Failure::new)? {
+            "has a renewed certificate"
+        } else {
+            "exists already"
+        };
+        if let Some(client_dir) = &self.client_dir {
+            self.write_client(container, client_dir).await?;
+        }
+        Ok(state)
+    }
+
+    /// `dir` appears with all of its files or not at all.
+    async fn create(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
+        let parent = dir.parent().unwrap_or(Path::new("/"));
+        let temporary = || {
+            tempfile::tempdir_in(parent).map_err(|error| Failure::io("make a directory", &error))
+        };
+        let (authority, seeds, node) = (container.authority(), container.seeds(), &container.node);
+        let enrollment = if container.is_founder {
+            current_enrollment(container, &Identity::Node(node.id.0)).await
+        } else {
+            self.retry(|| enrollment::for_new_volume(authority, &seeds, node.id))
+                .await
+        };
+        let staging = temporary()?;
+        let made = staging.path();
+        container
+            .write_node(made, enrollment)
+            .map_err(Failure::new)?;
+        if !container.is_founder {
+            let scratch = temporary()?;
+            let client_dir = self.client_dir.as_deref().unwrap_or(scratch.path());
+            self.write_client(container, client_dir).await?;
+            let cluster = ClusterArgs {
+                config: Some(client_dir.join("client.toml")),
+                endpoints: Vec::new(),
+                client_region: None,
+            };
+            self.retry(|| cluster::add(&cluster, node)).await;
+        }
+        let moved = fs::rename(made, dir).and_then(|()| fs::File::open(parent)?.sync_all());
+        moved.map_err(|error| Failure::io("move the files to their directory", &error))
+    }
+
+    async fn write_client(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
+        // If all pods start at the same time, no node responds.
+        let saved = saved_revocations(&self.dir.join(&self.name).join("data")).client(OPERATOR);
+        let current = current_enrollment(container, &Identity::Client(OPERATOR.to_owned())).await;
+        let written = container.write_client(dir, saved.max(current));
+        written.map_err(Failure::new)
+    }
+
+    /// Tries until a step of the join succeeds, and prints each new reason why it does not.
+    async fn retry<T, F: Future<Output = Result<T, Failure>>>(&self, step: impl Fn() -> F) -> T {
+        let mut last = String::new();
+        loop {
+            let reason = match step().await {
+                Ok(done) => return done,
+                Err(failure) => failure.to_string(),
+            };
+            if reason != last {
+                output::remark(&format!("{} cannot join yet: {reason}", self.name));
+                last = reason;
+            }
+            sleep(PAUSE).await;
         }
     }
 }
 
-/// Tries until the node is in the layout, and prints each new reason why it is not.
-async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Failure> {
-    // The first process of a container ignores signals that it does not handle.
-    let mut stop = pin!(runtime::stop_signal()?);
-    let mut last = String::new();
-    while let Err(failure) = cluster::add(cluster, node).await {
-        let reason = failure.to_string();
-        if reason != last {
-            output::remark(&format!("{} cannot join yet: {reason}", node.name));
-            last = reason;
-        }
-        tokio::select! {
-            () = sleep(PAUSE) => {}
-            signal = &mut stop => return Err(Failure::new(format!("stopped by {signal}"))),
-        }
-    }
-    Ok(())
+/// 0 if no node responds, as in a new cluster.
+async fn current_enrollment(container: &Container, identity: &Identity) -> u64 {
+    let seeds = container.seeds();
+    let current = enrollment::current(container.authority(), &seeds, identity).await;
+    current.unwrap_or(0)
 }

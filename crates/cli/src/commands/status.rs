@@ -67,6 +67,8 @@ impl Status {
                     )),
                 }
             }
+            let expiry = super::certificates::expiry_warning(&self.cluster);
+            overview.concerns.extend(expiry);
             Ok(overview)
         })?;
         match format {

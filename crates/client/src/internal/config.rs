@@ -1,6 +1,6 @@
 //! Access to the client's configuration for the command line.
 
-use quorate_transport::{Credentials, CredentialsError};
+use quorate_transport::{Credentials, CredentialsError, PemText};
 
 use crate::config::ClientConfig;
 
@@ -30,10 +30,15 @@ impl ClientConfig {
     ///
     /// Any [`CredentialsError`]. It names the file, and says how to fix it.
     pub fn credentials(&self) -> Result<Credentials, CredentialsError> {
-        Credentials::new(
-            &self.ca.read("the CA certificate")?,
-            &self.certificate.read("the certificate")?,
-            &self.key.read("the private key")?,
-        )
+        let [ca, certificate, key] = self.read_pem()?;
+        Credentials::new(&ca, &certificate, &key)
+    }
+
+    pub(crate) fn read_pem(&self) -> Result<[PemText; 3], CredentialsError> {
+        Ok([
+            self.ca.read("the CA certificate")?,
+            self.certificate.read("the certificate")?,
+            self.key.read("the private key")?,
+        ])
     }
 }

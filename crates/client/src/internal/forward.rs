@@ -14,19 +14,23 @@ impl Client {
     /// Passes on the request of another client, such as one that speaks HTTP. Returns the answer
     /// that a node would give: refusals and missed quorums are answers here, not errors.
     ///
-    /// The timeout, the trace and the session in `header` are those of the other client.
+    /// The node receives the whole `header`, with the remaining time and the layout version of this
+    /// client.
     pub async fn forward(&self, header: Header, request: Request) -> Answer {
         if let Request::Notify(notify) = &request {
-            return self.ask_node(notify.node, request).await;
+            return self.ask_node(notify.node, header, request).await;
         }
         let timeout = Duration::from_millis(header.timeout_ms.into());
         let timeout = (!timeout.is_zero()).then_some(timeout);
         let timer = self.begin(&request);
-        let explained = self
-            .execute(request, timeout, header.trace, header.session)
-            .await;
+        let explained = self.execute(request, timeout, header).await;
         timer.finish(&explained.result);
-        let answer = explained.result.unwrap_or_else(answer_of);
+        let answer = explained.result.unwrap_or_else(|error| {
+            match self.own_revocation().filter(|_| !error.may_have_happened()) {
+                Some(reason) => Answer::Refused(Refusal::NotAllowed(reason)),
+                None => answer_of(error),
+            }
+        });
         match explained.explanation {
             Some(explanation) => Answer::Explained(Explained::new(&answer, explanation.0)),
             None => answer,
@@ -34,7 +38,7 @@ impl Client {
     }
 
     /// Sends a request to this node and to no other, once and without a timeout.
-    async fn ask_node(&self, node: NodeId, request: Request) -> Answer {
+    async fn ask_node(&self, node: NodeId, header: Header, request: Request) -> Answer {
         let view = self.view();
         if !view.links.contains_key(&node) {
             self.refresh(view.layout.version()).await;
@@ -44,7 +48,7 @@ impl Client {
             // A publisher goes on to the next node, and does not wait for another dial.
             && !(request.is_write() && link.status() == LinkStatus::Failing)
             && let Ok(open) = link.connect(&self.shared.transport).await
-            && let Ok(mut sent) = open.send(Header::default(), request)
+            && let Ok(mut sent) = open.send(header, request)
         {
             return sent
                 .answer()

@@ -8,6 +8,7 @@ mod config;
 mod convert;
 mod forward;
 mod operations;
+mod revocations;
 mod single_node;
 
 use quorate_protocol::Refusal;
@@ -17,6 +18,7 @@ pub use crate::entry::Content;
 pub use crate::link::InProcess;
 pub use bucket::RestoreRequest;
 pub use operations::FailoverStats;
+pub use revocations::RevokeOutcome;
 pub use single_node::SingleNode;
 
 use crate::error::Error;

@@ -17,8 +17,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::header::{AUTHORIZATION, CONTENT_RANGE, ETAG, HOST, ORIGIN};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, Method};
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
 use quorate_access::Denied;
+use quorate_access::audit::{Actor, Protocol};
 use quorate_protocol::Refusal;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
@@ -27,6 +28,7 @@ use super::routes::{console, openapi};
 use super::tags;
 use crate::shared::access::{AccessRules, Routes, Sender};
 use crate::shared::backend::Backend;
+use crate::shared::shares::Client;
 
 /// Browsers say in this header whether the page belongs to the same site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -65,6 +67,23 @@ impl AccessRules {
         backend: &dyn Backend,
         parts: &Parts,
     ) -> Result<Option<Sender>, Problem> {
+        let token = self.token_of(parts).inspect_err(|problem| {
+            if problem.status() == StatusCode::UNAUTHORIZED {
+                anonymous(parts).authentication_failed(&"missing token");
+            } else {
+                anonymous(parts).authorization_failed("request", &problem.detail());
+            }
+        })?;
+        let Some(token) = token else {
+            return Ok(None);
+        };
+        let sender = Sender::of(backend, token).await;
+        let sender = sender.inspect_err(|denied| anonymous(parts).credential_denied(denied))?;
+        Ok(Some(sender))
+    }
+
+    /// Checks a request's route, origin and host. Returns its token, or `None` if it needs none.
+    fn token_of<'a>(&self, parts: &'a Parts) -> Result<Option<&'a str>, Problem> {
         // These answers are public. Load balancers and supervisors request them, under any name.
         let path = parts.uri.path();
         let is_console = console::File::at(path).is_some();
@@ -96,7 +115,7 @@ impl AccessRules {
         // Other schemes are for a proxy in front of the gateway.
         match text(&parts.headers, AUTHORIZATION).and_then(bearer_token) {
             Some("") => Err(unauthenticated("The token after 'Bearer' is empty.")),
-            Some(token) => Ok(Some(Sender::of(backend, token).await?)),
+            Some(token) => Ok(Some(token)),
             None if self.requires_token => Err(unauthenticated(
                 "This gateway needs a token: send the header 'Authorization: Bearer TOKEN'. An \
                  operator can create one with `quorate access create`.",
@@ -140,9 +159,18 @@ impl AccessRules {
     }
 }
 
-fn is_admin(path: &str) -> bool {
+pub(super) fn is_admin(path: &str) -> bool {
     let below = path.strip_prefix("/v1/cluster");
     path == "/metrics" || below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// The sender of a request before authentication, for the audit log.
+fn anonymous(parts: &Parts) -> Actor<'static> {
+    Actor {
+        credential: None,
+        address: parts.extensions.get().copied().map(Client::address),
+        protocol: Protocol::Http,
+    }
 }
 
 fn foreign(origin: &str) -> Problem {

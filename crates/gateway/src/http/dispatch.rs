@@ -6,14 +6,18 @@ use std::time::Instant;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
+use axum::http::Version;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use quorate_access::audit::bounded;
 use quorate_protocol::Refusal;
 use tracing::Instrument as _;
 
+use super::authentication::is_admin;
 use super::gateway::{Gateway, ValuesCharged, discard};
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
@@ -26,6 +30,7 @@ use super::routes::{
 };
 use crate::shared::access::{AccessRules, Sender};
 use crate::shared::backend::Backend;
+use crate::shared::connections::OpenConnection;
 use crate::shared::limits::Limits;
 use crate::shared::run_queue::Begun;
 use crate::shared::shares::Client;
@@ -86,6 +91,12 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
     let sender = access.check(&**backend, &parts).await;
     let credential = sender.as_ref().ok().and_then(Option::as_ref);
     let credential = credential.map(|sender| Arc::clone(&sender.name));
+    let connection = parts.extensions.get::<Arc<OpenConnection>>();
+    let without_slot = connection.filter(|connection| !connection.claim(credential.as_ref()));
+    let sender = match (sender, without_slot) {
+        (Ok(sender), Some(connection)) => check_exempt(connection, &parts).map(|()| sender),
+        (sender, _) => sender,
+    };
     let handled = match sender {
         Ok(sender) => {
             serve(gateway, &parts, body, sender)
@@ -97,7 +108,7 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
             Err(problem)
         }
     };
-    let memory = gateway.response_memory(&parts);
+    let memory = gateway.response_memory_of(credential.clone(), &parts);
     let held = handled.and_then(|response| memory.hold(&parts.method, response));
     let mut response = match held {
         Ok(response) => compression::compress(&parts.headers, response, &memory),
@@ -105,6 +116,9 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
     };
 
     let out = response.headers_mut();
+    if without_slot.is_some() && parts.version < Version::HTTP_2 {
+        out.insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     out.insert(REQUEST_ID, id.clone());
     // Caches may keep an answer, but have to revalidate it before they use it.
     out.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -117,8 +131,8 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
         target: "quorate_http",
         request_id = id.to_str().unwrap_or_default(),
         trace_id = format_args!("{:032x}", trace.trace_id),
-        method = %parts.method,
-        path = parts.uri.path(),
+        method = %bounded(&parts.method),
+        path = bounded(parts.uri.path()),
         status = response.status().as_u16(),
         elapsed_us = began.elapsed().as_micros() as u64,
         client = parts.extensions.get::<Client>().map(tracing::field::display),
@@ -126,6 +140,19 @@ async fn dispatch(State(shared): State<Arc<Shared>>, request: axum::extract::Req
         "answered"
     );
     response
+}
+
+/// Only probes and administrative requests are served beyond the connection limit.
+fn check_exempt(connection: &OpenConnection, parts: &Parts) -> Result<(), Problem> {
+    let path = parts.uri.path();
+    if matches!(path, "/healthz" | "/readyz") || is_admin(path) {
+        connection.exempt();
+        return Ok(());
+    }
+    Err(Problem::new(
+        ProblemKind::Overloaded,
+        "Too many connections to this node, or from this client: use those that are open.",
+    ))
 }
 
 /// Handles a request within the rights and the rate limits of its sender.

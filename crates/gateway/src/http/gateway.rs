@@ -21,7 +21,7 @@ use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
 use crate::shared::notify::{Account, Accounts, cluster_of};
 use crate::shared::quotas::Quotas;
-use crate::shared::shares::{Client, Share, Shares};
+use crate::shared::shares::{Share, Shares};
 
 /// The gateway as one client sees it.
 #[derive(Clone)]
@@ -142,14 +142,22 @@ impl Gateway {
     }
 
     /// A share of the memory for bodies, for the client of this request.
-    pub(crate) fn share(&self, parts: &Parts) -> Share {
-        self.in_flight
-            .share(parts.extensions.get::<Client>().copied())
+    pub(crate) fn share(&self) -> Share {
+        self.backend.share_of(&self.in_flight)
     }
 
     /// The memory for the response to this request.
     pub(crate) fn response_memory(&self, parts: &Parts) -> ResponseMemory {
-        ResponseMemory::new(&self.responses, parts)
+        self.response_memory_of(self.credential.clone(), parts)
+    }
+
+    /// The same for the client with this credential.
+    pub(crate) fn response_memory_of(
+        &self,
+        credential: Option<Arc<str>>,
+        parts: &Parts,
+    ) -> ResponseMemory {
+        ResponseMemory::new(&self.responses, credential, parts)
     }
 
     /// Reads a body of up to the maximum size of a value. Discards the rest if that fails.
@@ -158,7 +166,7 @@ impl Gateway {
         parts: &Parts,
         mut body: Body,
     ) -> Result<(Bytes, Share), Problem> {
-        let read = body::read(&parts.headers, &mut body, &self.limits, self.share(parts)).await;
+        let read = body::read(&parts.headers, &mut body, &self.limits, self.share()).await;
         match (&read, &self.credential) {
             (Err(_), _) => discard(&parts.headers, body),
             // Until now, only the compressed bytes were charged.

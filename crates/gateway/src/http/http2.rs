@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::shared::run_queue;
 
 /// The maximum size of the headers of one request.
-const HEADER_BYTES_MAX: u32 = 64 << 10;
+pub(super) const HEADER_BYTES_MAX: u32 = 64 << 10;
 
 /// The maximum number of requests at a time on one connection. Each may hold a response in memory.
 const STREAMS_MAX: u32 = 32;

@@ -101,7 +101,7 @@ struct Server<'a> {
 fn connect(
     stream: TcpStream,
     client: Client,
-    place: OpenConnection,
+    place: Arc<OpenConnection>,
     server: Server<'_>,
     watcher: Watcher,
 ) -> impl Future<Output = ()> + use<> {
@@ -111,15 +111,16 @@ fn connect(
         tls,
         closing,
     } = server;
-    let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
+    let (rate_window, rate_min) = (limits.rate_window, limits.bytes_per_second_min);
     let (router, idle_max, tls) = (router.clone(), limits.idle_max, tls.clone());
     let (stats, closing) = (Arc::clone(&place.stats), closing.clone());
-    async move {
+    Arc::clone(&place).serve(stream, move |stream| async move {
+        let stream = MinRateStream::new(stream, rate_window, rate_min);
         let respond = move |request: hyper::Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(client);
             request.extensions_mut().insert(Closing(closing.clone()));
-            request.extensions_mut().insert(Arc::clone(&stats));
+            request.extensions_mut().insert(Arc::clone(&place));
             let (router, closing) = (router.clone(), closing.clone());
             let version = request.version();
             async move {
@@ -161,9 +162,9 @@ fn connect(
             }
         };
         if is_timeout {
-            place.stats.count_timeout();
+            stats.count_timeout();
         }
-    }
+    })
 }
 
 async fn serve_http1<I, R, F>(
@@ -181,6 +182,7 @@ where
         .timer(TokioTimer::new())
         // hyper also applies this timeout while it waits for the next request.
         .header_read_timeout(idle_max)
+        .max_header_size(http2::HEADER_BYTES_MAX as usize)
         .serve_connection(TokioIo::new(stream), service_fn(respond));
     watcher.watch(connection).await.map(|()| true)
 }

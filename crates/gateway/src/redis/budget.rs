@@ -56,6 +56,11 @@ impl Memory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// See [`Share::assign`].
+    pub(crate) fn assign(&self, credential: &Arc<str>) -> bool {
+        self.lock().share.assign(credential)
+    }
+
     /// Takes more memory.
     ///
     /// # Errors

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_access::{Credential, Denied, audit};
+use quorate_access::audit::{Actor, Protocol};
+use quorate_access::{Credential, Denied};
 use quorate_protocol::{Answer, Flow, Get, Header, Options, Refusal, Request};
 
 use super::backend::{Backend, Experiment, Origin};
 use super::run_queue::{self, Begun};
-use super::shares::{Client, Payer, Shares};
+use super::shares::{Client, Payer, Share, Shares};
 
 /// A shed request that has not waited in a queue is answered after this time. Otherwise clients
 /// that retry at once would keep the thread busy with refusals.
@@ -79,6 +80,7 @@ pub(crate) struct RestrictedBackend {
     requests: Arc<Shares>,
     client: Option<Client>,
     prefers_backpressure: bool,
+    protocol: Protocol,
 }
 
 impl RestrictedBackend {
@@ -90,11 +92,13 @@ impl RestrictedBackend {
             requests,
             client: None,
             prefers_backpressure: false,
+            protocol: Protocol::Http,
         }
     }
 
-    /// The same access for clients that rarely retry. See [`Flow::prefers_backpressure`].
-    pub(crate) fn with_backpressure(mut self) -> Self {
+    /// The same access for Redis clients, which rarely retry. See [`Flow::prefers_backpressure`].
+    pub(crate) fn for_redis(mut self) -> Self {
+        self.protocol = Protocol::Redis;
         self.prefers_backpressure = true;
         self
     }
@@ -124,25 +128,53 @@ impl RestrictedBackend {
         }
     }
 
+    /// An empty share of a resource, for the sender's address and credential.
+    pub(crate) fn share_of(&self, resource: &Arc<Shares>) -> Share {
+        resource.share_at(self.client, self.sender.as_ref().map(|sender| &sender.name))
+    }
+
     /// Whether requests can be served now. This is public.
     pub(crate) fn ready(&self) -> Result<(), String> {
         self.backend.ready()
     }
 
-    /// Why the sender's token is not accepted now, if it has sent one.
-    pub(crate) fn denied(&self) -> Option<Denied> {
-        self.backend.credential(&self.sender.as_ref()?.token).err()
+    /// The sender, for the audit log.
+    pub(crate) fn actor(&self) -> Actor<'_> {
+        Actor {
+            credential: self.sender.as_ref().map(|sender| &*sender.name),
+            address: self.client.map(Client::address),
+            protocol: self.protocol,
+        }
     }
 
-    /// Checks that the token allows a request.
+    /// Why the sender's token is not accepted now, if it has sent one. Logs the failure.
+    pub(crate) fn denied(&self) -> Option<Denied> {
+        let denied = self.backend.credential(&self.sender.as_ref()?.token).err();
+        denied.inspect(|denied| self.actor().credential_denied(denied))
+    }
+
+    /// Checks that the token allows a request, and logs a failure.
     pub(crate) fn check_request(&self, request: &Request) -> Result<(), Refusal> {
         let credential = self.credential()?;
-        credential.map_or(Ok(()), |credential| credential.check(request))
+        let checked = credential.map_or(Ok(()), |credential| credential.check(request));
+        checked.inspect_err(|refusal| self.actor().request_rejected(request, refusal))
     }
 
-    /// Checks that the token allows reading a bucket.
+    /// Checks that the token allows reading a bucket, and logs a failure.
     pub(crate) fn check_reads(&self, bucket: &str) -> Result<(), Refusal> {
         self.check_request(&Request::Get(Get::new(bucket, "", Options::default())))
+    }
+
+    /// Whether the token would allow a request that the client has not asked for. A missing role is
+    /// not logged.
+    pub(crate) fn allows(&self, request: &Request) -> bool {
+        let found = self.credential();
+        found.is_ok_and(|found| found.is_none_or(|credential| credential.check(request).is_ok()))
+    }
+
+    /// Like [`Self::allows`], for reading a bucket.
+    pub(crate) fn allows_reads(&self, bucket: &str) -> bool {
+        self.allows(&Request::Get(Get::new(bucket, "", Options::default())))
     }
 
     fn credential(&self) -> Result<Option<Arc<Credential>>, Refusal> {
@@ -150,25 +182,24 @@ impl RestrictedBackend {
             .sender
             .as_ref()
             .map(|sender| self.backend.credential(&sender.token));
-        let denied =
-            |denied: Denied| Refusal::NotAllowed(format!("the token is not accepted: {denied}"));
-        found.transpose().map_err(denied)
+        found.transpose().map_err(|denied| {
+            self.actor().credential_denied(&denied);
+            Refusal::NotAllowed(format!("the token is not accepted: {denied}"))
+        })
     }
 
-    /// Checks a request. Returns the name of its sender, for the audit log.
-    fn authorize(&self, header: &mut Header, request: &Request) -> Result<String, Refusal> {
+    fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
         let Some(credential) = self.credential()? else {
-            return Ok("a client without a token".to_owned());
+            return Ok(());
         };
-        credential.authorize(header, request)?;
-        Ok(credential.name.clone())
+        let checked = credential.authorize(header, request);
+        checked.inspect_err(|refusal| self.actor().request_rejected(request, refusal))
     }
 
     /// Carries out the request, if the token allows it.
     pub(crate) async fn call(&self, mut header: Header, request: Request) -> Answer {
-        match self.authorize(&mut header, &request) {
-            Ok(sender) => audit(&sender, &request),
-            Err(refusal) => return Answer::Refused(refusal),
+        if let Err(refusal) = self.authorize(&mut header, &request) {
+            return Answer::Refused(refusal);
         }
         // The node answers these even if it is overloaded.
         let is_status = matches!(
@@ -176,9 +207,11 @@ impl RestrictedBackend {
             Request::Status | Request::Layouts | Request::Describe
         );
         // If the client leaves, this future is dropped, and the place is free again.
-        let mut place = self.requests.share(self.client);
+        let mut place = self.share_of(&self.requests);
         if !is_status && !place.grow(1) {
             self.backend.count_shed();
+            self.actor()
+                .request_rejected(&request, &Refusal::Overloaded);
             return Answer::Refused(Refusal::Overloaded);
         }
         let origin = Origin {
@@ -186,7 +219,14 @@ impl RestrictedBackend {
             frontend_time: run_queue::take_time(),
         };
         let _begun = run_queue::begin(origin.flow);
-        self.backend.call_for(origin, header, request).await
+        let audit = self.actor().begin(&request);
+        let answer = self.backend.call_for(origin, header, request).await;
+        if let Some(entry) = audit {
+            entry.finish(&answer);
+        } else if let Answer::Refused(Refusal::NotAllowed(reason)) = &answer {
+            self.actor().authorization_failed("request", reason);
+        }
+        answer
     }
 
     fn flow(&self) -> Flow {
@@ -221,7 +261,13 @@ impl RestrictedBackend {
         wanted: Option<Experiment>,
     ) -> Result<Experiment, Refusal> {
         self.check_metrics()?;
-        self.backend.experiment(wanted).await
+        if wanted.is_none() {
+            return self.backend.experiment(None).await;
+        }
+        let entry = self.actor().begin_action("experiment.set");
+        let result = self.backend.experiment(wanted).await;
+        entry.finish_action(result.as_ref().err());
+        result
     }
 
     /// The metrics, if the token allows reading them.
@@ -231,8 +277,9 @@ impl RestrictedBackend {
     }
 
     /// Checks that the token allows reading metrics.
-    pub(crate) fn check_metrics(&self) -> Result<(), Refusal> {
+    fn check_metrics(&self) -> Result<(), Refusal> {
         let credential = self.credential()?;
-        credential.map_or(Ok(()), |credential| credential.check_metrics())
+        let checked = credential.map_or(Ok(()), |credential| credential.check_metrics());
+        checked.inspect_err(|refusal| self.actor().authorization_failed("metrics", refusal))
     }
 }

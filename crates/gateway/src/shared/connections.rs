@@ -1,15 +1,22 @@
 //! Accepts the connections of a frontend, and limits their number.
+//!
+//! The credential of a connection is unknown until its first request. So a few connections beyond
+//! the limit are accepted *provisionally*. They may send probes and administrative requests, or
+//! claim a slot from the reserve with a credential. A new one evicts an old one, so idle
+//! connections cannot lock anybody out.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io::{Read as _, Write as _};
 use std::net::Shutdown;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::Flow;
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 
 use super::limits::Limits;
 use super::listener::Listener;
@@ -30,6 +37,9 @@ const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a client may take for the TLS handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+
+/// How long a provisional connection may take for its first request.
+const PROVISIONAL_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Statistics about the connections of a gateway, since its start.
 #[derive(Debug, Default)]
@@ -105,7 +115,8 @@ impl ConnectionStats {
 pub(crate) struct OpenWatch(Arc<ConnectionStats>);
 
 impl OpenWatch {
-    pub(crate) fn new(stats: Arc<ConnectionStats>) -> OpenWatch {
+    pub(crate) fn new(connection: Option<&Arc<OpenConnection>>) -> OpenWatch {
+        let stats = connection.map_or_else(Arc::default, |open| Arc::clone(&open.stats));
         stats.watches.fetch_add(1, Ordering::Relaxed);
         OpenWatch(stats)
     }
@@ -121,20 +132,141 @@ impl Drop for OpenWatch {
     }
 }
 
-/// The place of an open connection. A frontend has a limited number of them.
+/// An open connection, with its slot unless it is provisional.
 pub(crate) struct OpenConnection {
-    _slot: Share,
+    client: Client,
+    state: Mutex<State>,
+    evicted: Notify,
+    /// See [`accept`].
+    too_many: Option<&'static str>,
     pub(crate) stats: Arc<ConnectionStats>,
+}
+
+struct State {
+    /// Empty while the connection is provisional.
+    slot: Share,
+    /// Whether it has sent a request that needs no slot.
+    is_exempt: bool,
+    is_evicted: bool,
+}
+
+impl OpenConnection {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // Nothing panics under this lock.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the connection has no slot.
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.state().slot.amount() == 0
+    }
+
+    /// Takes a slot if necessary, and charges it to the first credential that uses the connection.
+    /// If this returns false, reject the request and close the connection.
+    pub(crate) fn claim(&self, credential: Option<&Arc<str>>) -> bool {
+        let mut state = self.state();
+        let slot = &mut state.slot;
+        if slot.credential().is_none() && credential.is_some_and(|name| !slot.assign(name)) {
+            return false;
+        }
+        if slot.amount() == 0 && slot.try_grow(1, 0) {
+            self.stats.open.fetch_add(1, Ordering::Relaxed);
+            self.stats.accepted.fetch_add(1, Ordering::Relaxed);
+        }
+        slot.amount() > 0
+    }
+
+    /// Lifts the deadline of a provisional connection, for a probe or an administrative request.
+    pub(crate) fn exempt(&self) {
+        self.state().is_exempt = true;
+    }
+
+    /// Completes when a provisional connection has to be closed.
+    async fn expired(&self) {
+        if self.is_provisional() {
+            let evicted = tokio::time::timeout(PROVISIONAL_TIME_MAX, self.evicted.notified()).await;
+            let is_exempt = self.state().is_exempt;
+            if evicted.is_err() && is_exempt {
+                self.evicted.notified().await;
+            }
+        }
+        if !self.is_provisional() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Runs `serve` until it ends, or until the connection expires.
+    pub(crate) async fn serve<F: Future<Output = ()>>(
+        self: Arc<Self>,
+        stream: TcpStream,
+        serve: impl FnOnce(TcpStream) -> F,
+    ) {
+        let mut expired = pin!(self.expired());
+        let mut first = [0];
+        let is_silent = self.is_provisional()
+            && tokio::select! {
+                biased;
+                _ = stream.peek(&mut first) => false,
+                () = &mut expired => true,
+            };
+        if is_silent {
+            return refuse(stream, self.too_many);
+        }
+        tokio::select! {
+            biased;
+            () = Box::pin(serve(stream)) => {}
+            () = expired => {}
+        }
+    }
 }
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {
-        self.stats.open.fetch_sub(1, Ordering::Relaxed);
+        let state = self.state();
+        if state.slot.amount() > 0 {
+            self.stats.open.fetch_sub(1, Ordering::Relaxed);
+        } else if !state.is_exempt {
+            self.stats.refused.fetch_add(1, Ordering::Relaxed);
+            state.slot.report();
+        }
+    }
+}
+
+/// The provisional connections of a frontend, the oldest first.
+struct Provisional {
+    connections: Vec<Weak<OpenConnection>>,
+    max: usize,
+}
+
+impl Provisional {
+    /// Adds a connection. If half of the places are taken, evicts the oldest connection of the
+    /// address that has the most. Returns false if evicted connections still fill the other half.
+    fn add(&mut self, new: &Arc<OpenConnection>) -> bool {
+        self.connections
+            .retain(|weak| weak.upgrade().is_some_and(|open| open.is_provisional()));
+        if self.connections.len() >= self.max {
+            return false;
+        }
+        let all = self.connections.iter().filter_map(Weak::upgrade);
+        let waiting: Vec<_> = all.filter(|open| !open.state().is_evicted).collect();
+        let mut counts = BTreeMap::<Client, usize>::new();
+        for open in &waiting {
+            *counts.entry(open.client).or_default() += 1;
+        }
+        // Among equal elements, `max_by_key` returns the last.
+        let newest_first = waiting.iter().rev();
+        let victim = newest_first.max_by_key(|c| (counts[&c.client], !c.state().is_exempt));
+        if let Some(victim) = victim.filter(|_| waiting.len() >= self.max / 2) {
+            victim.state().is_evicted = true;
+            victim.evicted.notify_one();
+        }
+        self.connections.push(Arc::downgrade(new));
+        true
     }
 }
 
 /// Accepts connections until `shutdown` completes. The future that `connect` returns serves a
-/// connection. It runs in a task of its own, under the frontend's [`RunQueue`].
+/// connection through [`OpenConnection::serve`], in a task under the frontend's [`RunQueue`].
 ///
 /// A client gets the text `too_many` if the frontend, or the client, has too many connections. It
 /// is `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
@@ -143,13 +275,17 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: impl Into<Listener>,
     limits: &Limits,
     stats: &Arc<ConnectionStats>,
-    too_many: Option<&str>,
+    too_many: Option<&'static str>,
     shutdown: impl Future<Output = ()>,
-    mut connect: impl FnMut(TcpStream, Client, OpenConnection) -> F,
+    mut connect: impl FnMut(TcpStream, Client, Arc<OpenConnection>) -> F,
 ) {
     let run_queue = Arc::new(RunQueue::default());
     let mut listener = listener.into();
     let slots = limits.connections();
+    let mut provisional = Provisional {
+        connections: Vec::new(),
+        max: (limits.connections_max / 8).clamp(16, 128),
+    };
     let mut logged_at: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
     loop {
@@ -166,27 +302,37 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
             }
         };
         let client = Client::at(address.ip());
-        let mut slot = slots.share(Some(client));
-        if !slot.grow(1) {
-            stats.refused.fetch_add(1, Ordering::Relaxed);
+        let open = Arc::new(OpenConnection {
+            client,
+            state: Mutex::new(State {
+                slot: slots.share(Some(client)),
+                is_exempt: false,
+                is_evicted: false,
+            }),
+            evicted: Notify::new(),
+            too_many,
+            stats: Arc::clone(stats),
+        });
+        if !open.claim(None) {
             if logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL) {
                 logged_at = Some(Instant::now());
                 let is_full = !slots.share(None).grow(1);
                 log_refusal(&listener, client, limits, is_full);
             }
-            if let Some(text) = too_many {
-                refuse(stream, text);
+            if provisional.connections.len() >= provisional.max / 4 * 3 {
+                // Evicted connections close, and the others read their requests.
+                tokio::task::yield_now().await;
             }
-            continue;
+            if !provisional.add(&open) {
+                refuse(stream, too_many);
+                continue;
+            }
         }
         // A small answer would otherwise wait for the acknowledgement of the previous one.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "TCP_NODELAY could not be set");
         }
-        stats.open.fetch_add(1, Ordering::Relaxed);
-        stats.accepted.fetch_add(1, Ordering::Relaxed);
-        let stats = Arc::clone(stats);
-        let serve = connect(stream, client, OpenConnection { _slot: slot, stats });
+        let serve = connect(stream, client, open);
         tokio::spawn(run_queue.schedule(Flow::of(&Some(client), false), serve));
     }
 }
@@ -209,7 +355,10 @@ fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bo
 }
 
 /// Sends the reason, as far as this is possible without waiting, and closes the connection.
-fn refuse(stream: TcpStream, reason: &str) {
+fn refuse(stream: TcpStream, reason: Option<&str>) {
+    let Some(reason) = reason else {
+        return;
+    };
     let say = || {
         let mut stream = stream.into_std()?;
         stream.write_all(reason.as_bytes())?;

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_access::Offenders;
 use quorate_protocol::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
 use super::shares::{self, Shares};
+
+/// A credential gets at most this share of the memory for watches, because they last.
+const WATCH_PERCENT_MAX: usize = 50;
 
 /// The limits of a gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,8 +34,11 @@ pub struct Limits {
     pub requests_max: usize,
     /// How many percent of `connections_max`, `body_bytes_max`, `response_bytes_max` and
     /// `requests_max` one client may use. A client is an IPv4 address, or the /64 network of an
-    /// IPv6 address. With 100, one client can shut out all others.
+    /// IPv6 address. With 100, one client can shut out all others without a credential.
     pub client_percent: usize,
+    /// How many percent of the same limits one credential may use. Even with 100, other credentials
+    /// get a [reserve](Shares::with_reserve).
+    pub credential_percent: usize,
     /// How long a connection may take to send the complete head of a request. The time starts when
     /// the connection opens or when the last answer was sent, so this also limits how long a
     /// connection may be idle.
@@ -49,6 +56,8 @@ pub struct Limits {
     /// The maximum rate of the bodies of each credential's requests and responses together. 0 means
     /// no limit.
     pub bytes_per_second_max: usize,
+    /// Records the clients that reach these limits.
+    pub offenders: Offenders,
 }
 
 impl Default for Limits {
@@ -65,26 +74,60 @@ impl Default for Limits {
             connections_max: 4096,
             requests_max: 16 * 1024,
             client_percent: 50,
+            credential_percent: 100,
             idle_max: Duration::from_secs(60),
             rate_window: Duration::from_secs(30),
             bytes_per_second_min: 4 << 10,
             requests_per_second_max: 50_000,
             bytes_per_second_max: 1 << 30,
+            offenders: Offenders::default(),
         }
     }
 }
 
 impl Limits {
+    /// Divides `max` of a resource among the clients. The limit of a client is at least `min`.
+    #[must_use]
+    pub fn shares(&self, resource: &'static str, max: usize, min: usize) -> Arc<Shares> {
+        let [address_max, credential_max] = [self.client_percent, self.credential_percent]
+            .map(|percent| shares::part(max, percent).max(min));
+        let offenders = Some((self.offenders.clone(), resource));
+        Shares::new(max.max(min), address_max, credential_max, offenders)
+    }
+
+    /// The memory for watches and subscriptions.
+    pub(crate) fn watches(&self) -> Arc<Shares> {
+        let limits = Limits {
+            credential_percent: self.watch_percent(),
+            ..self.clone()
+        };
+        let max = self.response_memory_max();
+        limits.shares("watch memory", max, self.response_max())
+    }
+
+    /// The memory for the encoded events that watches share. A full cache rejects no request.
+    pub(crate) fn event_cache(&self) -> Arc<Shares> {
+        let max = self.response_memory_max() / 4;
+        let [address_max, credential_max] =
+            [self.client_percent, self.watch_percent()].map(|percent| shares::part(max, percent));
+        Shares::new(max, address_max, credential_max, None)
+    }
+
+    fn watch_percent(&self) -> usize {
+        let percent = self.client_percent.min(self.credential_percent);
+        percent.min(WATCH_PERCENT_MAX)
+    }
+
     /// The memory for unfinished bodies, shared by all clients.
     pub(crate) fn bodies(&self) -> Arc<Shares> {
         let max = self.body_bytes_max.max(self.value_bytes_max);
-        Shares::new(max, self.client_percent, self.value_bytes_max)
+        self.shares("request memory", max, self.value_bytes_max)
     }
 
     /// The memory for responses, shared by all clients.
     pub(crate) fn responses(&self) -> Arc<Shares> {
         let max = self.response_memory_max();
-        Shares::new(max, self.client_percent, self.response_max())
+        self.shares("response memory", max, self.response_max())
     }
 
     /// The memory for responses: `response_bytes_max`, or the largest response if that is more.
@@ -94,7 +137,8 @@ impl Limits {
     }
 
     /// The largest response has all siblings of a key, in base64.
-    fn response_max(&self) -> usize {
+    #[must_use]
+    pub fn response_max(&self) -> usize {
         self.value_bytes_max
             .saturating_mul(2 * SIBLINGS_BYTES_FACTOR)
     }
@@ -107,11 +151,11 @@ impl Limits {
 
     /// The requests that the backend handles at the same time, shared by all clients.
     pub(crate) fn requests(&self) -> Arc<Shares> {
-        Shares::new(self.requests_max, self.client_percent, 1)
+        self.shares("concurrent requests", self.requests_max, 1)
     }
 
     /// The connections, shared by all clients.
     pub(crate) fn connections(&self) -> Arc<Shares> {
-        Shares::new(self.connections_max, self.client_percent, 1)
+        self.shares("connections", self.connections_max, 1)
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! - `backend` is the interface to the store, and `access` authorizes each request.
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
-//! - `limits` has the limits of a frontend. `shares` divides them between addresses, and `quotas`
-//!   between credentials.
+//! - `limits` has the limits of a frontend. `shares` divides them among clients, and `quotas`
+//!   limits the rates of credentials.
 //! - `run_queue` divides the time of the thread.
 
 pub(crate) mod access;

@@ -70,8 +70,8 @@ pub(crate) struct Account {
 impl Accounts {
     pub(crate) fn new(limits: &Limits) -> Accounts {
         Accounts {
-            memory: limits.responses(),
-            cache_memory: Shares::new(limits.response_memory_max() / 4, limits.client_percent, 0),
+            memory: limits.watches(),
+            cache_memory: limits.event_cache(),
             throttles: Mutex::default(),
         }
     }
@@ -152,6 +152,13 @@ impl Budget for WatchBudget {
     fn charge(&self, bytes: usize) {
         if let Payer::Credential(name) = self.backend.payer() {
             self.quotas.charge_bytes(&name, bytes);
+        }
+    }
+
+    fn credential(&self) -> Option<Arc<str>> {
+        match self.backend.payer() {
+            Payer::Credential(name) => Some(name),
+            _ => None,
         }
     }
 

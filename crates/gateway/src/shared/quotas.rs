@@ -8,28 +8,31 @@
 //! limit still gets through. General rate limiters, such as the crate `governor`, must know the
 //! cost before the transfer.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use quorate_access::Offenders;
 
 use super::limits::Limits;
 
 /// The rate limits, and what each credential may still use.
 #[derive(Debug)]
-pub(crate) struct Quotas {
+pub struct Quotas {
+    offenders: Offenders,
     requests: Rate,
     bytes: Rate,
     /// Each credential by its name. Only valid credentials get here, so their number is limited.
-    left: Mutex<HashMap<String, Remaining>>,
+    left: Mutex<BTreeMap<String, Remaining>>,
 }
 
 /// A credential has used up a token bucket. Each protocol reports this in its own way.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Exceeded {
+pub struct Exceeded {
     /// The setting with the limit.
-    pub(crate) setting: &'static str,
+    pub setting: &'static str,
     /// How long until the token bucket covers the request.
-    pub(crate) wait: Duration,
+    pub wait: Duration,
 }
 
 /// A rate per second. `None` means no limit.
@@ -67,8 +70,11 @@ impl Rate {
 }
 
 impl Quotas {
-    pub(crate) fn new(limits: &Limits) -> Arc<Quotas> {
+    /// Full token buckets with the rates of `limits`.
+    #[must_use]
+    pub fn new(limits: &Limits) -> Arc<Quotas> {
         Arc::new(Quotas {
+            offenders: limits.offenders.clone(),
             requests: Rate::new(limits.requests_per_second_max),
             bytes: Rate::new(limits.bytes_per_second_max),
             left: Mutex::default(),
@@ -84,12 +90,22 @@ impl Quotas {
 
     /// Charges one request. Refuses it if the credential has used up a token bucket.
     pub(crate) fn admit(&self, credential: &str) -> Result<(), Exceeded> {
+        self.try_admit(credential, 0)
+            .inspect_err(|exceeded| self.offenders.report(credential, exceeded.setting))
+    }
+
+    /// Charges one request of `size` bytes.
+    ///
+    /// # Errors
+    /// If the credential has used up a token bucket. Nothing is charged or reported then.
+    pub fn try_admit(&self, credential: &str, size: usize) -> Result<(), Exceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
         let requests = self.requests.wait(left.requests);
         let bytes = self.bytes.wait(left.bytes);
         if requests.is_none() && bytes.is_none() {
             left.requests -= 1.0;
+            left.bytes -= size as f64;
             return Ok(());
         }
         let (setting, wait) = if bytes > requests {
@@ -109,6 +125,7 @@ impl Quotas {
         if self.requests.0.is_some() && left.requests < 0.0 {
             let wait = self.requests.wait(left.requests).unwrap_or_default();
             let setting = "http_requests_per_second_max";
+            self.offenders.report(credential, setting);
             return Err(Exceeded { setting, wait });
         }
         left.requests -= count as f64;
@@ -120,7 +137,8 @@ impl Quotas {
         self.bytes.0.is_some()
     }
 
-    pub(crate) fn charge_bytes(&self, credential: &str, count: usize) {
+    /// Charges transferred bytes, even beyond the limit.
+    pub fn charge_bytes(&self, credential: &str, count: usize) {
         let mut all = self.lock();
         self.remaining_of(&mut all, credential, Instant::now())
             .bytes -= count as f64;
@@ -128,7 +146,7 @@ impl Quotas {
 
     fn remaining_of<'a>(
         &self,
-        all: &'a mut HashMap<String, Remaining>,
+        all: &'a mut BTreeMap<String, Remaining>,
         credential: &str,
         now: Instant,
     ) -> &'a mut Remaining {
@@ -155,7 +173,7 @@ impl Quotas {
         self.lock().get_mut(credential).unwrap().at -= time;
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Remaining>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Remaining>> {
         // Nothing panics under this lock.
         self.left.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,30 +1,69 @@
 //! Per-client caps on a shared resource, such as memory, so that one client cannot exhaust it.
+//!
+//! Each limit has a reserve of a quarter on top, which is divided by dynamic thresholds (Choudhury
+//! and Hahne, 1998): a credential may hold four times as much as is still free. So a single
+//! credential gets the whole limit, the next one four fifths of the reserve, and so on.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quorate_access::Offenders;
+
 /// The unit that a limit applies to: an IPv4 address, or the /64 network of an IPv6 address,
 /// because one machine commonly has all addresses of such a network.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+/// Clients are equal if that unit is equal.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Client(IpAddr);
 
 impl Client {
     pub(crate) fn at(address: IpAddr) -> Client {
-        Client(match address.to_canonical() {
-            IpAddr::V6(address) => {
-                let network = address.to_bits() >> 64 << 64;
-                IpAddr::V6(network.into())
-            }
+        Client(address.to_canonical())
+    }
+
+    /// The full address, for the audit log.
+    pub(crate) fn address(self) -> IpAddr {
+        self.0
+    }
+
+    fn network(self) -> IpAddr {
+        match self.0 {
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
             v4 => v4,
-        })
+        }
+    }
+}
+
+impl PartialEq for Client {
+    fn eq(&self, other: &Self) -> bool {
+        self.network() == other.network()
+    }
+}
+
+impl Eq for Client {}
+
+impl PartialOrd for Client {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Client {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.network().cmp(&other.network())
+    }
+}
+
+impl std::hash::Hash for Client {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.network().hash(state);
     }
 }
 
 impl fmt::Display for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.network().fmt(f)
     }
 }
 
@@ -38,30 +77,66 @@ pub(crate) enum Payer {
     Credential(Arc<str>),
 }
 
-/// A credential gets at most this share, even if the address of a proxy may use everything.
-const CREDENTIAL_PERCENT_MAX: usize = 50;
+/// The reserve is this part of a limit.
+const RESERVE_DIVISOR: usize = 4;
 
 /// The limits of a resource, and how much of it each client uses.
 #[derive(Debug)]
-pub(crate) struct Shares {
+pub struct Shares {
     max: usize,
-    /// The maximum for one client.
-    client_max: usize,
+    address_max: usize,
     credential_max: usize,
+    /// Where rejections are reported, and the name of the resource.
+    offenders: Option<(Offenders, &'static str)>,
     taken: Mutex<Taken>,
 }
 
 #[derive(Debug, Default)]
 struct Taken {
     all: usize,
-    by_client: HashMap<Payer, usize>,
+    by_address: Usage<Client>,
+    by_credential: Usage<Arc<str>>,
+}
+
+/// The amounts of all clients that use anything. The client `None` is not counted.
+#[derive(Debug)]
+struct Usage<K>(BTreeMap<K, usize>);
+
+impl<K> Default for Usage<K> {
+    fn default() -> Self {
+        Usage(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone> Usage<K> {
+    fn of(&self, client: &K) -> usize {
+        self.0.get(client).copied().unwrap_or(0)
+    }
+
+    fn add(&mut self, client: Option<&K>, amount: usize) {
+        if let Some(client) = client.filter(|_| amount > 0) {
+            *self.0.entry(client.clone()).or_default() += amount;
+        }
+    }
+
+    fn subtract(&mut self, client: Option<&K>, amount: usize) {
+        if let Some(client) = client
+            && let Some(own) = self.0.get_mut(client)
+        {
+            *own -= amount;
+            if *own == 0 {
+                self.0.remove(client);
+            }
+        }
+    }
 }
 
 /// The amount that one request or connection uses. Dropping it releases the amount.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub struct Share {
     of: Arc<Shares>,
-    payer: Payer,
+    address: Option<Client>,
+    credential: Option<Arc<str>>,
     amount: usize,
 }
 
@@ -71,44 +146,91 @@ pub(crate) fn part(max: usize, percent: usize) -> usize {
 }
 
 impl Shares {
-    /// Allows `max` in total and `percent` of that for one client, but never less than
-    /// `client_min`.
-    pub(crate) fn new(max: usize, percent: usize, client_min: usize) -> Arc<Shares> {
-        let client_max = part(max, percent).max(client_min);
+    /// Allows `max` in total, and the other amounts per address and per credential.
+    pub(crate) fn new(
+        max: usize,
+        address_max: usize,
+        credential_max: usize,
+        offenders: Option<(Offenders, &'static str)>,
+    ) -> Arc<Shares> {
         Arc::new(Shares {
             max,
-            client_max,
-            credential_max: part(max, percent.min(CREDENTIAL_PERCENT_MAX)).max(client_min),
+            address_max,
+            credential_max,
+            offenders,
             taken: Mutex::default(),
         })
     }
 
-    /// A share of size 0, which may grow.
-    pub(crate) fn share(self: &Arc<Self>, client: Option<Client>) -> Share {
-        self.share_of(client.map_or(Payer::Local, Payer::Address))
+    /// The most that all credentials together can take under this limit.
+    #[must_use]
+    pub fn with_reserve(max: usize) -> usize {
+        max.saturating_add(max / RESERVE_DIVISOR)
     }
 
-    /// The same for any payer.
+    /// The most that one credential can take.
+    #[must_use]
+    pub fn credential_max(&self) -> usize {
+        self.credential_max
+    }
+
+    /// An empty share for a client without a credential.
+    pub(crate) fn share(self: &Arc<Self>, address: Option<Client>) -> Share {
+        self.share_at(address, None)
+    }
+
+    /// An empty share for a credential, regardless of its address.
+    #[must_use]
+    pub fn share_for(self: &Arc<Self>, credential: &Arc<str>) -> Share {
+        self.share_at(None, Some(credential))
+    }
+
+    /// An empty share for a payer.
     pub(crate) fn share_of(self: &Arc<Self>, payer: Payer) -> Share {
+        match payer {
+            Payer::Local => self.share(None),
+            Payer::Address(address) => self.share(Some(address)),
+            Payer::Credential(name) => self.share_for(&name),
+        }
+    }
+
+    /// An empty share that counts for both an address and a credential.
+    pub(crate) fn share_at(
+        self: &Arc<Self>,
+        address: Option<Client>,
+        credential: Option<&Arc<str>>,
+    ) -> Share {
         Share {
             of: Arc::clone(self),
-            payer,
+            address,
+            credential: credential.cloned(),
             amount: 0,
         }
     }
 
     /// How much a client can take, so that half of its limit is still available to it afterwards.
-    pub(crate) fn headroom(&self, client: Option<Client>) -> usize {
+    pub(crate) fn headroom(&self, address: Option<Client>, credential: Option<&Arc<str>>) -> usize {
         let taken = self.lock();
-        let payer = client.map_or(Payer::Local, Payer::Address);
-        let own = taken.by_client.get(&payer).copied().unwrap_or(0);
-        let available = (self.max - taken.all).min(self.client_max.saturating_sub(own));
-        available.saturating_sub(self.client_max / 2)
+        let own = address.map_or(0, |address| taken.by_address.of(&address));
+        let free = self.max.saturating_sub(taken.all);
+        let mut limit = self.address_max;
+        let mut available = free.min(limit.saturating_sub(own));
+        if let Some(name) = credential {
+            limit = limit.min(self.credential_max);
+            available = available.min(self.credential_max - taken.by_credential.of(name));
+        }
+        available.saturating_sub(limit / 2)
     }
 
     #[cfg(test)]
     pub(crate) fn taken(&self) -> usize {
         self.lock().all
+    }
+
+    fn report(&self, client: &str) {
+        if let Some((offenders, resource)) = &self.offenders {
+            offenders.report(client, resource);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Taken> {
@@ -118,24 +240,74 @@ impl Shares {
 }
 
 impl Share {
-    /// Enlarges the share. Returns false and changes nothing if this exceeds the total limit or the
-    /// client's.
-    pub(crate) fn grow(&mut self, amount: usize) -> bool {
+    /// The current size.
+    #[must_use]
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// The credential that is charged.
+    #[must_use]
+    pub fn credential(&self) -> Option<&str> {
+        self.credential.as_deref()
+    }
+
+    /// Enlarges the share. If this exceeds a limit, reports the client and returns false instead.
+    pub fn grow(&mut self, amount: usize) -> bool {
+        let has_grown = self.try_grow(amount, 0);
+        if !has_grown {
+            self.report();
+        }
+        has_grown
+    }
+
+    /// Enlarges the share if it could still grow by `spare` afterwards. Reports nothing.
+    pub fn try_grow(&mut self, amount: usize, spare: usize) -> bool {
+        let (address, credential) = (self.address.as_ref(), self.credential.as_ref());
+        let needed = amount.saturating_add(spare);
         let mut taken = self.of.lock();
-        let own = taken.by_client.get(&self.payer).copied().unwrap_or(0);
-        let own_max = match self.payer {
-            Payer::Local => usize::MAX,
-            Payer::Address(_) => self.of.client_max,
-            Payer::Credential(_) => self.of.credential_max,
+        let own = credential.map(|name| taken.by_credential.of(name).saturating_add(needed));
+        let fits = |used: usize, max: usize| {
+            let excess = used.saturating_add(needed).saturating_sub(max);
+            // Only credentials get the reserve, because an attacker can have many addresses.
+            excess <= own.map_or(0, |own| max.saturating_sub(own) / RESERVE_DIVISOR)
         };
-        let is_free = taken.all.saturating_add(amount) <= self.of.max;
-        let is_fair = own.saturating_add(amount) <= own_max;
-        if !is_free || !is_fair {
+        let has_room = own.is_none_or(|own| own <= self.of.credential_max)
+            && fits(taken.all, self.of.max)
+            && address.is_none_or(|at| fits(taken.by_address.of(at), self.of.address_max));
+        if has_room {
+            taken.all += amount;
+            taken.by_address.add(address, amount);
+            taken.by_credential.add(credential, amount);
+            self.amount += amount;
+        }
+        has_room
+    }
+
+    /// Reports that the client has reached its limit.
+    pub fn report(&self) {
+        match (&self.credential, self.address) {
+            (Some(name), _) => self.of.report(name),
+            (None, Some(address)) => self.of.report(&address.to_string()),
+            (None, None) => {}
+        }
+    }
+
+    /// Charges the share to this credential from now on. If that exceeds the limit per credential,
+    /// reports it and returns false instead.
+    pub(crate) fn assign(&mut self, name: &Arc<str>) -> bool {
+        let old = self.credential.as_ref();
+        if old == Some(name) {
+            return true;
+        }
+        let mut taken = self.of.lock();
+        if taken.by_credential.of(name) + self.amount > self.of.credential_max {
+            self.of.report(name);
             return false;
         }
-        taken.all += amount;
-        taken.by_client.insert(self.payer.clone(), own + amount);
-        self.amount += amount;
+        taken.by_credential.subtract(old, self.amount);
+        taken.by_credential.add(Some(name), self.amount);
+        self.credential = Some(Arc::clone(name));
         true
     }
 
@@ -148,16 +320,16 @@ impl Share {
     }
 
     /// Releases a part of the share.
-    pub(crate) fn shrink(&mut self, amount: usize) {
+    pub fn shrink(&mut self, amount: usize) {
+        if amount == 0 {
+            return;
+        }
+        let (address, credential) = (self.address.as_ref(), self.credential.as_ref());
         let mut taken = self.of.lock();
         self.amount -= amount;
         taken.all -= amount;
-        if let Some(own) = taken.by_client.get_mut(&self.payer) {
-            *own -= amount;
-            if *own == 0 {
-                taken.by_client.remove(&self.payer);
-            }
-        }
+        taken.by_address.subtract(address, amount);
+        taken.by_credential.subtract(credential, amount);
     }
 }
 
@@ -177,7 +349,7 @@ mod tests {
 
     #[test]
     fn one_client_cannot_use_everything() {
-        let shares = Shares::new(10, 50, 0);
+        let shares = Shares::new(10, 5, 10, None);
         let mut greedy = shares.share(client("10.0.0.1"));
         assert!(greedy.grow(3) && greedy.grow(2));
         assert!(
@@ -192,14 +364,42 @@ mod tests {
         assert!(shares.share(None).grow(5));
         drop(other);
         assert_eq!(shares.taken(), 0);
-        assert!(shares.lock().by_client.is_empty());
+        assert!(shares.lock().by_address.0.is_empty());
     }
 
     #[test]
-    fn a_client_may_always_use_the_minimum() {
-        let shares = Shares::new(10, 50, 8);
-        assert!(shares.share(client("10.0.0.1")).grow(8));
-        let full = Shares::new(usize::MAX, 100, 0);
+    fn one_credential_gets_the_whole_limit_and_others_get_the_reserve() {
+        // The total limit, and then the limit of a shared address.
+        for (max, address_max) in [(100, 1_000), (1_000, 100)] {
+            let offenders = Offenders::default();
+            let shares = Shares::new(max, address_max, max, Some((offenders.clone(), "bytes")));
+            let held = ["a", "b", "c"].map(|name| {
+                let mut share = shares.share_at(client("10.0.0.1"), Some(&name.into()));
+                while share.grow(1) {}
+                share
+            });
+            assert_eq!(held.each_ref().map(Share::amount), [100, 20, 4]);
+            assert!(!shares.share(client("10.0.0.1")).grow(1));
+            assert_eq!(offenders.recent()[0].client, "a");
+            drop(held);
+            assert!(shares.lock().by_credential.0.is_empty());
+        }
+    }
+
+    #[test]
+    fn the_limit_of_a_credential_covers_all_its_addresses() {
+        let (shares, name) = (Shares::new(10, 10, 3, None), Arc::<str>::from("a"));
+        let mut first = shares.share_at(client("10.0.0.1"), Some(&name));
+        assert!(first.grow(3) && !first.grow(1));
+        let mut second = shares.share(client("10.0.0.2"));
+        assert!(second.grow(1) && !second.assign(&name));
+        first.shrink(1);
+        assert!(second.assign(&name) && !first.grow(1));
+    }
+
+    #[test]
+    fn the_largest_limit_does_not_overflow() {
+        let full = Shares::new(usize::MAX, part(usize::MAX, 100), 0, None);
         assert!(full.share(client("10.0.0.1")).grow(usize::MAX));
     }
 

@@ -5,13 +5,13 @@
 //! table itself and its invariants.
 
 use quorate_protocol::{
-    Backoff, BucketEntry, BucketId, BucketsRequest, Message, RESERVED_PREFIX, Refusal,
-    ReplicaReply, RequestId,
+    Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Refusal, ReplicaReply,
+    RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, StorageError};
 
-use crate::api::Event;
+use crate::api::{Event, Output};
 use crate::cluster::target::Target;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
@@ -46,6 +46,22 @@ impl NodeContext {
         }
     }
 
+    /// Checks that a client may add this entry to the table. Reports a client that has reached its
+    /// share.
+    pub(crate) fn check_quotas(
+        &mut self,
+        entry: &BucketEntry,
+        principals: &[Principal],
+    ) -> Result<(), Refusal> {
+        let Err(exceeded) = self.buckets.check_quotas(entry, principals) else {
+            return Ok(());
+        };
+        if let Some(payer) = Principal::payer(principals).filter(|_| exceeded.is_share) {
+            self.output(Output::LimitReached(payer.to_owned(), exceeded.resource));
+        }
+        Err(Refusal::Impossible(exceeded.message))
+    }
+
     /// Adds a bucket to the table if this is the first write to it, and tells all other nodes. The
     /// entry is on disk before the write is.
     ///
@@ -54,7 +70,7 @@ impl NodeContext {
     pub(crate) fn use_bucket(
         &mut self,
         target: &Target,
-        limited_to: &[String],
+        principals: &[Principal],
     ) -> Result<(), Refusal> {
         if target.policy.is_in_use {
             return Ok(());
@@ -63,9 +79,7 @@ impl NodeContext {
         if now.is_in_use() {
             return Ok(());
         }
-        if !now.name.starts_with(RESERVED_PREFIX) {
-            self.buckets.check_room(&now, limited_to)?;
-        }
+        self.check_quotas(&now, principals)?;
         let entry = BucketEntry {
             version: now.version + 1,
             ..now

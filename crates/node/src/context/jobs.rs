@@ -6,8 +6,7 @@
 //! of work. `scheduler` decides when a class gets its next slice. The jobs of a class run
 //! round-robin, so that a short job does not wait for a long one to end.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_protocol::{
@@ -248,17 +247,6 @@ impl Jobs {
         self.queue
             .retain(|queued| !queued.waiter.as_ref().is_some_and(&gone));
     }
-}
-
-/// All items, beginning with the first one after `last`. Work that may fail for some items takes
-/// them in this order, so that these items do not hold up the others.
-pub(crate) fn round_robin<'a, T: Ord>(
-    all: &'a BTreeSet<T>,
-    last: Option<&'a T>,
-) -> impl Iterator<Item = &'a T> {
-    let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-    let later = all.range((after, Bound::Unbounded));
-    later.chain(last.into_iter().flat_map(|last| all.range(..=last)))
 }
 
 impl NodeContext {

@@ -321,6 +321,11 @@ impl NodeContext {
         self.local.push_back(local);
     }
 
+    /// Like [`NodeContext::enqueue`], but ahead of the queued messages.
+    pub(crate) fn enqueue_first(&mut self, local: Local) {
+        self.local.push_front(local);
+    }
+
     /// Takes the oldest message of this node to itself.
     pub(crate) fn next_local(&mut self) -> Option<Local> {
         self.local.pop_front()

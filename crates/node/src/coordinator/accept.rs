@@ -37,7 +37,7 @@ impl Coordinator {
             deadline: cx.now.after(timeout),
             explain_log: None,
             trace: header.trace,
-            limited_to: header.limited_to.clone(),
+            principals: header.principals.clone(),
             uses_response_memory: header.uses_response_memory,
             ownership: None,
             disk_wait: None,

@@ -45,7 +45,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, BucketRequest, OwnershipId, RequestId, Trace};
+use quorate_protocol::{Answer, BucketRequest, OwnershipId, Principal, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
@@ -233,8 +233,8 @@ pub(crate) struct Accepted {
     /// The explanation, if the client asked for one. Most do not.
     pub(crate) explain_log: Option<Box<ExplainLog>>,
     pub(crate) trace: Option<Trace>,
-    /// See [`Header::limited_to`](quorate_protocol::Header::limited_to).
-    pub(crate) limited_to: Vec<String>,
+    /// See [`Header::principals`](quorate_protocol::Header::principals).
+    pub(crate) principals: Vec<Principal>,
     /// See [`Header::uses_response_memory`](quorate_protocol::Header::uses_response_memory).
     pub(crate) uses_response_memory: bool,
     /// The ownership under which the request runs, if it is an exclusive write or a read for one.

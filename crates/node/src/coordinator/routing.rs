@@ -221,6 +221,8 @@ impl Coordinator {
             | Request::Describe
             | Request::Layouts
             | Request::SetThrottle(_)
+            | Request::Revocations
+            | Request::Revoke(_)
             | Request::Notify(_)
             | Request::Status
             | Request::Apply(_) => {

@@ -345,7 +345,7 @@ impl Membership {
             }
         };
         let layout = layout.map_err(Refusal::Impossible)?;
-        cx.buckets.check_alterations(&apply.alterations, &layout)?;
+        cx.buckets.check_alterations(apply, &layout)?;
         let dead = apply.dead.clone();
         if let Some(node) = dead.iter().find(|n| known.node(**n).is_none()) {
             return Err(Refusal::Impossible(format!(
@@ -365,7 +365,7 @@ impl Membership {
             losses?;
         }
         let wanted = ProposedLayout { layout, dead };
-        self.check_last_regions(cx, &wanted)?;
+        self.check_last_regions(cx, &wanted, apply.override_buckets && apply.accept_loss)?;
         let proposer = Proposer::new(cx.config.me, wanted, known, apply.accept_loss, attempt);
         let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
         if acceptors == 0 {
@@ -423,21 +423,36 @@ impl Membership {
         if most.is_none() {
             return Ok(());
         }
+        let loses = |of: &Placement| known.writing().any(|l| !of.losses(l, &gone).is_none());
         Err(Refusal::Impossible(format!(
-            "acknowledged writes may be lost with these nodes: {most}. Bring some of them back. If \
-             they are permanently lost, accept the loss with --accept-loss"
+            "acknowledged writes may be lost with these nodes: {most}. Affected buckets include \
+             '{}'. Bring some of the nodes back. If they are permanently lost, accept the loss \
+             with --accept-loss",
+            cx.buckets.names_where(loses).join("', '")
         )))
     }
 
     /// Checks that a layout takes the last region of no bucket, unless the nodes there are dead.
+    /// `is_overridden` exempts all replica sets but `default`, which every bucket creation reads.
     /// Also checks that this node could use the layout at once.
-    fn check_last_regions(&self, cx: &NodeContext, wanted: &ProposedLayout) -> Result<(), Refusal> {
+    fn check_last_regions(
+        &self,
+        cx: &NodeContext,
+        wanted: &ProposedLayout,
+        is_overridden: bool,
+    ) -> Result<(), Refusal> {
         let live = self.latest_layouts(cx).with_next(wanted.clone());
         let is_leaving =
             |of: &Placement| live.coverage(of.replica_set()) == Coverage::LastRegionRetiring;
         let buckets = cx.buckets.names_where(is_leaving);
-        if !buckets.is_empty() {
+        if live.coverage(cx.buckets.default_set()) == Coverage::LastRegionRetiring {
             return Err(Refusal::Impossible(last_region_text(buckets)));
+        }
+        if !buckets.is_empty() && !is_overridden {
+            return Err(Refusal::Impossible(format!(
+                "{}. `quorate cluster apply --override-buckets --accept-loss` drops them",
+                last_region_text(buckets)
+            )));
         }
         let then = Layouts::only(wanted.layout.clone());
         if self.is_cleaning_up_for(cx, &then) {

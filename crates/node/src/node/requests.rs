@@ -43,6 +43,10 @@ impl Node {
                 let why = "the driver of this node keeps no notifications";
                 Err(Refusal::Impossible(why.to_owned()))
             }
+            Request::Revocations | Request::Revoke(_) => {
+                let why = "the driver of this node keeps no revocations";
+                Err(Refusal::Impossible(why.to_owned()))
+            }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),
             request => self
                 .coordinator

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_protocol::{
     BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply, LayoutRequest,
-    LifecycleState, LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink,
+    LifecycleState, LiveLayouts, MaintenanceStatus, Message, PastLayout, PendingHints, RegionLink,
     ReplicaReply, ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
@@ -332,14 +332,10 @@ impl Node {
         self.coordinator.set_request_log(request_log);
     }
 
-    /// Whether any layout that this node remembers contains `node`.
+    /// The layouts that this node remembers, the latest last. `None` if the disk cannot be read.
     #[must_use]
-    pub fn was_in_a_layout(&self, node: NodeId) -> bool {
-        let known = self.cx.known_layouts();
-        known.is_ok_and(|known| {
-            let mut nodes = known.history.iter().flat_map(|past| &past.nodes);
-            nodes.any(|spec| spec.id == node)
-        })
+    pub fn layout_history(&self) -> Option<Vec<PastLayout>> {
+        Some(self.cx.known_layouts().ok()?.history)
     }
 
     /// The live layouts that this node knows.

@@ -1,7 +1,7 @@
 //! Names of buckets: which ones are reserved for the cluster, and how many it can store.
 
 use quorate_protocol::{
-    Answer, BUCKETS_MAX, BucketAction, BucketEntry, Header, LIMITED_BUCKETS_MAX, List, Properties,
+    Answer, BUCKETS_MAX, BucketAction, BucketEntry, LIMITED_BUCKETS_MAX, List, Properties,
     PropertyChanges, Refusal, ReplicaReply, Request, RequestId,
 };
 
@@ -87,11 +87,8 @@ fn learn(c: &mut Cluster, entries: impl Iterator<Item = BucketEntry>) {
 #[test]
 fn a_limited_client_leaves_room_in_the_bucket_table() {
     let mut c = Cluster::of(1);
-    let create = |c: &mut Cluster, name: &str, limited_to: &[&str]| {
-        let header = Header {
-            limited_to: limited_to.iter().map(ToString::to_string).collect(),
-            ..Header::default()
-        };
+    let create = |c: &mut Cluster, name: &str, credentials: &[&str]| {
+        let header = with_principals(credentials);
         let action = BucketAction::Create(PropertyChanges::default());
         c.call_as(0, header, bucket(name, action))
     };
@@ -102,12 +99,17 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
     let words = refused.refusal().to_string();
     assert_says(&words, "limited to the buckets junk*");
     assert_says(&words, "such as 'junk-1'");
-    for (name, limited_to) in [
+    // The limits of a token and of its gateway both apply.
+    for credentials in [["junk*", "junk-b"], ["junk-b", "junk*"], ["junk*", ""]] {
+        let refused = create(&mut c, "junk-b", &credentials);
+        assert_says(&refused.why(Refusal::Impossible), "limit of 1000 bucket");
+    }
+    for (name, credentials) in [
         ("junk-1", &["junk*"][..]),
-        ("shop", &["shop*", "cart"]),
+        ("shop", &["shop* cart"]),
         ("junk-c", &[]),
     ] {
-        let created = create(&mut c, name, limited_to);
+        let created = create(&mut c, name, credentials);
         assert_matches!(created, Answer::Bucket(_));
     }
 }

@@ -21,6 +21,7 @@ fn upgrade(c: &Cluster) -> Request {
         nodes: newest.nodes().to_vec(),
         dead: Default::default(),
         accept_loss: false,
+        override_buckets: false,
         level: Some(2),
         alterations: Vec::new(),
     }))

@@ -331,3 +331,20 @@ fn a_bucket_keeps_its_regions_while_one_of_them_retires_and_returns() {
     c.assert_live(nodes, KEY, &["new"]);
     update(&mut c);
 }
+
+#[test]
+fn overriding_the_last_region_of_a_bucket_also_requires_accepting_the_loss() {
+    let mut c = cluster();
+    c.call_and_wait(1, create_in_us()).bucket();
+    let mut overriding = members(2, EU, &[]);
+    if let Request::Apply(apply) = &mut overriding {
+        apply.override_buckets = true;
+    }
+    for request in [overriding.clone(), members(2, EU, &[]).accepting_loss()] {
+        assert_says(&c.refused(0, request), "--override-buckets --accept-loss");
+    }
+    c.apply(0, overriding.accepting_loss());
+    assert_stalls(&mut c);
+    c.call_and_wait(0, drop_bucket()).bucket();
+    assert_finishes(&mut c, &EU, 2);
+}

@@ -312,3 +312,57 @@ fn hostile_polls_are_refused_or_harmless() {
     listener.ask(&mut node);
     assert!(texts(&listener.take(node.wait(1))).is_empty());
 }
+
+#[test]
+fn a_credential_gets_a_share_of_backlogs_polls_and_listeners() {
+    // The number of buckets and of listener ids, whether the polls wait, and the share.
+    for (buckets, listeners, waits, share) in [
+        (5_000, 1, false, 1_024),
+        (1, 1, true, 8_192),
+        (32, u64::MAX, false, 16_384),
+    ] {
+        let mut node = Node::new(1);
+        let is_rejected = |node: &mut Node, credential: &str, number: u64| {
+            let bucket = format!("{credential}-{}", number % buckets);
+            let Listener(mut poll) = Listener::new(Topic::Messages, &[&bucket]);
+            poll.listener = number % listeners;
+            if !waits {
+                node.answers();
+            }
+            let poll = NotifyAction::LongPoll(poll);
+            node.backlogs.ask_as(node.now, Some(credential), "", poll)
+        };
+        let first = (0..20_000).find(|number| is_rejected(&mut node, "greedy", *number));
+        assert_eq!(first, Some(share));
+        node.backlogs
+            .ask_as(node.now, Some("shop"), "", append("shop", 1));
+        assert_eq!(
+            node.answers()
+                .iter()
+                .filter(|(_, a)| *a == Answer::Appended(0))
+                .count(),
+            1
+        );
+        node.wait(10);
+        assert!(!is_rejected(&mut node, "greedy", share), "it is released");
+    }
+}
+
+fn append(bucket: &str, bytes: usize) -> NotifyAction {
+    let (channel, payload) = (Bytes::new(), Bytes::from(vec![b'x'; bytes]));
+    let message = Notification::Message { channel, payload };
+    NotifyAction::Append(bucket.to_owned(), message)
+}
+
+#[test]
+fn many_small_backlogs_of_one_credential_do_not_evict_those_of_another() {
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["shop"]));
+    listener.poll(&mut node);
+    node.publish("shop", &"x".repeat(MEMORY / 8));
+    for number in 0..200 {
+        let action = append(&number.to_string(), MEMORY / 64);
+        node.backlogs.ask_as(node.now, Some("greedy"), "", action);
+    }
+    node.answers();
+    assert_eq!(texts(&listener.poll(&mut node)).len(), 1);
+}

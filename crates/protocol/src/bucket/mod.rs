@@ -32,7 +32,7 @@ pub use superseded::Superseded;
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
 pub const BUCKETS_MAX: usize = 10_000;
 /// The maximum number of entries that match the buckets of one limited credential (see
-/// [`Header::limited_to`](crate::Header::limited_to)). So one client cannot use up the whole table.
+/// [`Principal::buckets`](crate::Principal::buckets)). So one client cannot use up the whole table.
 pub const LIMITED_BUCKETS_MAX: usize = BUCKETS_MAX / 10;
 /// The prefix of the names of buckets in which the cluster stores its own data.
 pub const RESERVED_PREFIX: &str = "quorate.";
@@ -462,7 +462,9 @@ impl BucketDescription {
             all.push(("ttl", ttl_text(ttl)));
         }
         if self.has_siblings() {
-            all.push(("max_siblings", self.max_siblings.to_string()));
+            // The cluster's default may be higher than a bucket can set.
+            let max_siblings = self.max_siblings.min(SIBLINGS_SETTING_MAX);
+            all.push(("max_siblings", max_siblings.to_string()));
         }
         all.push(("sloppy", self.sloppy.to_string()));
         if self.local_conditions {

@@ -190,11 +190,12 @@ macro_rules! variants {
 // it has golden bytes.
 variants! {
     Message: Request Answer Replica Reply Abandon;
-    Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify;
+    Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify
+        Revocations Revoke;
     Action: Put Delete Change Expire Lock;
     BucketAction: Show Create Update Set Drop Clear Restore AutoCreateDatabase;
     Answer: Keys Described QuorumTimeout Refused Listed Bucket Buckets Status Explained Repaired
-        Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock;
+        Applied Layouts Throttle InSession Notifications Appended FencedKeys Lock Revocations;
     KeyAnswer: Written Found Absent Replies;
     Refusal: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict

@@ -239,6 +239,8 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
     }
     let overload = reported.traffic.overload.iter();
     concerns.extend(overload.flat_map(|overload| overload::concerns(overload, name)));
+    let offenders = reported.traffic.offenders.iter();
+    concerns.extend(offenders.map(|offender| overload::limit_reached(offender, name)));
     let certificate = &reported.certificate;
     if certificate.is_due(reported.clock_s) {
         concerns.push(format!(

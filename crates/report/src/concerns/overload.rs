@@ -1,6 +1,6 @@
 //! Health checks of overloaded nodes.
 
-use quorate_protocol::Overload;
+use quorate_protocol::{Offender, Overload};
 
 /// The concerns about the node with this name.
 pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
@@ -29,4 +29,16 @@ pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = 
         )
     });
     sheds.into_iter().chain(is_overdue)
+}
+
+/// The concern about a client that has reached a limit at this node.
+pub(super) fn limit_reached(offender: &Offender, node: &str) -> String {
+    let times = match offender.count {
+        1 => "once".to_owned(),
+        count => format!("{count} times"),
+    };
+    format!(
+        "{node}: client '{}' reached its limit of {} ({times}). Check this client.",
+        offender.client, offender.limit
+    )
 }

@@ -9,7 +9,6 @@ use quorate_gateway::Tls;
 use quorate_protocol::span_text;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{Authority, Credentials, Identity};
-use quorate_trust::Signing;
 
 use super::sizes::{Needs, Sizes};
 use super::{ConfigError, Durability, Network, NodeConfig};
@@ -28,8 +27,6 @@ pub struct Checked {
     pub(crate) id: NodeId,
     pub(crate) secret: [u8; 32],
     pub(crate) credentials: Credentials,
-    /// The CA's key, if this node has it.
-    pub(crate) signing: Option<Signing>,
     /// The certificate for HTTPS. `None` for plain HTTP.
     pub(crate) tls: Option<Arc<Tls>>,
     /// The number of nodes that the layout has on this machine.
@@ -75,10 +72,9 @@ pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
         );
         return Err(unusable("certificate", &config.certificate, reason));
     }
-    let signing = match &config.authority {
-        None => None,
-        Some(dir) => Some(signing(config, dir, name.cluster)?),
-    };
+    if let Some(dir) = &config.authority {
+        check_authority(config, dir, name.cluster)?;
+    }
     let nodes_on_machine = machine::nodes(&config.data_dir, &own, layout.nodes());
     let disk_bytes = machine::disk_bytes(&config.data_dir);
     let needs = Needs::of(config, nodes_on_machine, disk_bytes);
@@ -95,12 +91,11 @@ pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
         layout,
         secret,
         credentials,
-        signing,
     })
 }
 
-/// Loads the CA's key, for a node that renews the certificates of all nodes.
-fn signing(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<Signing, ConfigError> {
+/// Checks the CA's key, for a node that renews the certificates of all nodes.
+fn check_authority(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), ConfigError> {
     let unusable = |reason: String| ConfigError::Unusable {
         key: "authority",
         config: config.file.clone(),
@@ -111,10 +106,10 @@ fn signing(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<Signing, Co
     if authority.cluster() != cluster {
         return Err(unusable("it is the CA of another cluster".to_owned()));
     }
-    Ok(Signing {
-        authority: Arc::new(authority),
-        valid: config.certificates_valid,
-    })
+    if authority.is_external() {
+        return Err(unusable("the CA is external, and has no key".to_owned()));
+    }
+    Ok(())
 }
 
 /// Reads the description of a node that the layout does not contain.
@@ -293,7 +288,7 @@ impl fmt::Display for Checked {
         )?;
         let times = quorate_trust::times(self.credentials.validity());
         let until = times.until_text();
-        let renewed = match &self.signing {
+        let renewed = match &config.authority {
             None => "",
             Some(_) => "; this node has the CA's key and renews those of all nodes",
         };

@@ -121,6 +121,7 @@ impl Values<'_> {
                 connections_max: self.http_connections_max()?,
                 requests_max: self.requests_max()?,
                 client_percent: self.http_client_percent()?,
+                credential_percent: self.credential_percent()?,
                 idle_max: self.http_idle_max()?,
                 bytes_per_second_min: self.http_bytes_per_second_min()?,
                 requests_per_second_max: self.http_requests_per_second_max()?,

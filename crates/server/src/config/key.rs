@@ -44,6 +44,7 @@ impl Key {
     #[must_use]
     pub fn is_for_gateways(&self) -> bool {
         self.name.starts_with("http_")
+            || self.name == "credential_percent"
             || matches!(
                 self.name,
                 "admin_listen" | "redis_listen" | "redis_scripts" | "value_bytes_max"

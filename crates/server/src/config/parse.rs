@@ -16,10 +16,6 @@ use super::{DiskReserve, Durability, Network, Origin, reserve};
 const INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
 
-/// The minimum validity of certificates. With less, a node that is busy for a moment could miss its
-/// renewal.
-const VALID_MIN: Duration = Duration::from_secs(10);
-
 type Parser<T> = fn(&Setting) -> Result<T, String>;
 
 /// `none` gives `None`.
@@ -171,12 +167,6 @@ pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
 pub(super) fn interval(setting: &Setting) -> Result<Duration, String> {
     let interval = duration(setting)?.filter(|interval| INTERVAL_RANGE.contains(interval));
     interval.ok_or_else(|| "it must be from 10ms to 1 year; it cannot be turned off".to_owned())
-}
-
-/// Parses the validity of certificates, which must leave enough time for renewal.
-pub(super) fn validity(setting: &Setting) -> Result<Duration, String> {
-    let valid = duration(setting)?.filter(|valid| *valid >= VALID_MIN);
-    valid.ok_or_else(|| "it must be at least 10s, such as 90d".to_owned())
 }
 
 pub(super) fn disk_reserve(setting: &Setting) -> Result<DiskReserve, String> {

@@ -38,6 +38,11 @@ const COMPACTIONS_MIN: usize = 2;
 /// One thread writes to the database, and this many keep up with it.
 const COMPACTIONS_MAX: usize = 4;
 
+/// A node accepts one QUIC client for this much of its memory. A hostile connection holds about a
+/// sixth of it outside the shared buffers: QUIC's state, its minimum window, and a read buffer.
+const MEMORY_PER_QUIC_CONNECTION: usize = 2 * MIB;
+const QUIC_CONNECTIONS_MIN: usize = 256;
+
 /// What a node has chosen. All sizes are in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Sizes {
@@ -63,6 +68,12 @@ pub(crate) struct Sizes {
     pub(crate) disk_backlog: usize,
     /// The data to send on one connection.
     pub(crate) send_queue: usize,
+    /// The default for the number of QUIC client connections.
+    pub(crate) quic_connections: usize,
+    /// The large requests that QUIC clients are sending, and also their unacknowledged responses.
+    pub(crate) quic_buffers: usize,
+    /// The receive windows of all QUIC clients.
+    pub(crate) quic_windows: usize,
 }
 
 /// What the sizes follow from, besides the machine.
@@ -127,6 +138,9 @@ impl Sizes {
             requests: (memory / 16).min(quorate_node::Limits::default().requests_bytes_max),
             disk_backlog: (memory / 16).clamp(DISK_BACKLOG_BYTES_MIN, DISK_BACKLOG_BYTES_MAX),
             send_queue: (memory / 16).max(32 * MIB),
+            quic_connections: (memory / MEMORY_PER_QUIC_CONNECTION).max(QUIC_CONNECTIONS_MIN),
+            quic_buffers: (memory / 16).max(64 * MIB),
+            quic_windows: memory / 32,
         }
     }
 }

@@ -319,6 +319,7 @@ mod tests {
         let http = quorate_gateway::Limits::default();
         assert_eq!(default("http_connections_max"), http.connections_max);
         assert_eq!(default("http_client_percent"), http.client_percent);
+        assert_eq!(default("credential_percent"), http.credential_percent);
         let rate = default("http_bytes_per_second_min");
         assert_eq!(rate, http.bytes_per_second_min);
         let rate = default("http_requests_per_second_max");

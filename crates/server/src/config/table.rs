@@ -143,8 +143,6 @@ settings! {
     authority: Option<PathBuf> = or_none(path), Own, default "none",
         "the directory of the cluster's CA with its key, if this node renews the certificates of \
          all nodes";
-    certificates_valid: Duration = validity, Own, default "90d",
-        "how long certificates are valid that are signed by a node with `authority`";
     durability: Durability = durability, Shared, default "fsync",
         "\"fsync\": a write is acknowledged when the disk has it; \"os\": when the operating \
          system has it";
@@ -162,7 +160,8 @@ settings! {
         "memory for the cache of blocks read from disk; auto: a third of memory_bytes beyond 384 \
          MiB";
     requests_max: usize = size(1, 1 << 20), Shared, default "16384",
-        "the maximum number of requests that this node coordinates at once; it refuses more";
+        "the maximum number of requests that this node coordinates at once, besides a reserve of \
+         a quarter for light clients";
     http_authentication -> bool = requires_token, Shared, default "none",
         "who may send HTTP requests: \"none\": everyone who reaches the address; \"token\": only \
          clients with a token from `quorate access create`";
@@ -195,17 +194,21 @@ settings! {
         "the percentage of http_connections_max, http_body_bytes_max, http_response_bytes_max and \
          requests_max that one client address may use; 100 if all clients connect through one \
          proxy";
+    credential_percent -> usize = size(1, 100), Shared, default "100",
+        "the percentage of the connections, requests and buffer memory that one credential may \
+         use, per protocol; other credentials always get a reserve on top";
+    quic_connections_max: Option<usize> = size_or_auto(1), Shared, default "auto",
+        "the maximum number of QUIC client connections; auto: one per 2 MiB of memory_bytes, and \
+         at least 256";
     http_idle_max -> Duration = interval, Shared, default "60s",
         "an HTTP connection is closed after this time without a complete request";
     http_bytes_per_second_min -> usize = size(0, 1 << 30), Shared, default "4 KiB",
-        "the minimum rate at which an HTTP client must send a body or read a response; enforced \
+        "the minimum rate at which a client must send a request or read a response; enforced \
          after 30 seconds";
     http_requests_per_second_max -> usize = size(0, 1 << 30), Shared, default "50000",
-        "the maximum rate of HTTP requests for each token; this node answers more with 429; 0: no \
-         limit";
+        "the maximum rate of requests per credential and protocol; 0: no limit";
     http_bytes_per_second_max -> usize = size(0, 1 << 40), Shared, default "1 GiB",
-        "the maximum rate of HTTP bodies for each token, sent and received, in bytes per second; \
-         0: no limit";
+        "the maximum bytes per second per credential and protocol, sent and received; 0: no limit";
     hedge_percent: usize = size(0, 100), Shared, default "10",
         "the maximum percentage of reads that ask one more node because a replica is slow; 0 \
          disables hedging";

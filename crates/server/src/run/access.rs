@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_access::{ACCESS_KEY, AccessTable, Credential, Denied, has_all_roles};
 use quorate_protocol::{
     Answer, CLUSTER_BUCKET, Flow, Get, Header, KeyAnswer, KeyContent, Options, Quorum, Refusal,
-    Request,
+    Request, Revocations,
 };
 use quorate_trust::replace_file;
 use tokio::sync::{Notify, watch};
@@ -63,6 +63,8 @@ struct KnownCredentials {
 pub(crate) struct Access {
     /// `None` if no credentials were saved or read yet.
     known: watch::Receiver<Option<KnownCredentials>>,
+    /// They apply even if the stored table was overwritten.
+    revocations: watch::Sender<Revocations>,
     read_now: Arc<Notify>,
 }
 
@@ -92,9 +94,15 @@ impl Access {
         };
         let access = Access {
             known: receiver,
+            revocations: watch::Sender::new(Revocations::default()),
             read_now,
         };
         (reader, access)
+    }
+
+    /// Rejects the revoked tokens from now on. The transport rejects revoked certificates.
+    pub(crate) fn revoke(&self, new: &Revocations) {
+        self.revocations.send_modify(|all| all.merge(new));
     }
 
     /// Whether any credentials are known.
@@ -118,14 +126,16 @@ impl Access {
     /// If the certificate of a new client is unknown, waits for the next read of the credentials.
     pub(crate) async fn refresh_for_client(&self, name: &str) {
         let found = self.find(|table| table.holder_of_certificate(name, now_s()));
-        if found.is_err_and(|denied| denied.may_be_outdated()) && !has_all_roles(name) {
+        // If the table shows it as revoked, this is a newer enrollment.
+        if found.is_err() && !has_all_roles(name) {
             self.refresh().await;
         }
     }
 
     /// The credential that a bearer token belongs to.
     pub(crate) fn of_token(&self, token: &str) -> Result<Arc<Credential>, Denied> {
-        self.find(|table| table.holder_of_token(token, now_s()))
+        let revoked = self.revocations.borrow();
+        self.find(|table| table.authenticate(token, &revoked, now_s()))
             .map(Arc::new)
     }
 

@@ -126,7 +126,7 @@ impl Drop for FrontendSlot {
 #[derive(Clone, Debug)]
 pub(crate) struct Events {
     queue: UnboundedSender<Event>,
-    /// Limits the bytes of received but unhandled frames of all connections. At the limit the node
+    /// Limits the bytes of received but unhandled frames of all other nodes. At the limit the node
     /// stops reading, and QUIC slows the senders down.
     room: Arc<Semaphore>,
     room_max: u32,

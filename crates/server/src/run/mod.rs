@@ -17,6 +17,7 @@ mod host_sample;
 pub(crate) mod node;
 pub(crate) mod nodes;
 mod peers;
+pub(crate) mod revocations;
 pub(crate) mod standalone_gateway;
 pub(crate) mod start_error;
 mod supervision;

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_causal::ContextKey;
+use quorate_gateway::Shares;
 use quorate_gossip::Gossip;
 use quorate_node::{BucketDefaults, Config, Limits, LossCause, Node, newest_level};
 use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
@@ -31,6 +32,7 @@ use super::event::{Event, Events};
 use super::frontends::{self, Listeners};
 use super::full_flows::FullFlows;
 use super::host_sample;
+use super::peers::clients::{self, ClientLimits, RequestLimits};
 use super::peers::gossip::{self, GossipTransport, LocalInfo};
 use super::peers::links::{self, Redials};
 use super::start_error::StartError;
@@ -96,6 +98,7 @@ impl RunningNode {
         // The nodes of a process share its file descriptors.
         let nodes = config.neighbours.as_ref().map_or(1, |all| all.count);
         config.nodes_in_process = nodes;
+        config.frontends.limits.offenders = quorate_access::Offenders::default();
         let files = OpenFiles::of(limit, nodes);
         let connections_max = &mut config.frontends.limits.connections_max;
         *connections_max = files.http.min(*connections_max);
@@ -347,6 +350,7 @@ fn run_once(
         let address = bindable(config.quic_listen);
         let tuning = tuning(checked);
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
+        endpoint.on_handshake_failure(quorate_access::audit::handshake_failed);
         let listeners = Listeners::bind(&config.frontends)?;
         let addresses = Addresses {
             quic: endpoint.local_addr(),
@@ -391,10 +395,10 @@ fn core_config(checked: &Checked, loss: Option<LossCause>) -> Config {
             value_bytes_max: config.value_bytes_max,
             max_siblings: config.max_siblings,
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
-            requests_max: config.requests_max,
+            requests_max: Shares::with_reserve(config.requests_max),
             // The frontends' responses have a limit of their own, so clients that read slowly do
             // not block other requests.
-            requests_bytes_max: sizes.requests.saturating_add(responses),
+            requests_bytes_max: Shares::with_reserve(sizes.requests.saturating_add(responses)),
             response_bytes_max: responses,
             disk_backlog_bytes_max: sizes.disk_backlog,
             dot_cache_bytes: sizes.dot_cache,
@@ -447,6 +451,7 @@ fn tuning(checked: &Checked) -> Tuning {
         idle_timeout: Some(Duration::from_secs(3_600)),
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),
+        client_window: Some(clients::WINDOW_MIN),
         max_queued: sizes.send_queue.min(2 * max_frame),
         connection_window: sizes.send_queue.min(default.connection_window),
         ..default
@@ -530,7 +535,7 @@ async fn serve(
         files,
         &checked.credentials,
         endpoint.clone(),
-        checked.signing.clone(),
+        config.authority.clone(),
     );
 
     let is_restored = marker.loss_cause() == Some(LossCause::Restored);
@@ -545,6 +550,7 @@ async fn serve(
         redials.clone(),
         transport.clone(),
         access.clone(),
+        ClientLimits::new(checked),
         readers,
     );
     let accepting = tasks.spawn(accept);
@@ -565,10 +571,11 @@ async fn serve(
     );
     tasks.spawn(dialling);
     tasks.spawn(certificate_manager.run());
-    if let Some(signing) = &checked.signing {
+    if let Some(authority) = &config.authority {
         let renewal = quorate_trust::renew_all(
             own.name.clone(),
-            signing.clone(),
+            authority.clone(),
+            endpoint.clone(),
             layout_members_receiver.clone(),
         );
         tasks.spawn(renewal);
@@ -672,6 +679,8 @@ async fn serve(
         certificates,
         check_https,
         full_flows,
+        offenders: config.frontends.limits.offenders.clone(),
+        request_limits: RequestLimits::new(checked),
         access,
         tracer,
         backups,

@@ -107,8 +107,16 @@ impl StandaloneGateway {
         if self.cluster.client.set(client.clone()).is_err() {
             return;
         }
-        let commands = client.for_commands();
-        let ask = async move |header, request| commands.forward(header, request).await;
+        let reader = client.clone();
+        let access = self.cluster.access.clone();
+        // The access table is valid only together with the revocation list.
+        let ask = async move |header: Header, request: Request| {
+            match reader.forward(header.clone(), Request::Revocations).await {
+                Answer::Revocations(revoked) => access.revoke(&revoked),
+                failure => return failure,
+            }
+            reader.forward(header, request).await
+        };
         self.tasks.spawn(self.access_reader.clone().run(ask));
         let readiness = self.cluster.readiness.clone();
         self.tasks.spawn(check_cluster(client, readiness));

@@ -5,14 +5,13 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_access::OPERATOR;
 use quorate_ring::{Layout, MAX_NODES, NodeId, NodeSpec};
 use quorate_transport::{Authority, Identity};
 use serde::Serialize;
 
 use super::files::{
-    ClusterFiles, InitError, NodeFiles, VALIDITY, io_error, move_into, read_json, staging_in,
-    write_client, write_json,
+    ClusterFiles, InitError, NodeFiles, io_error, move_into, read_json, staging_in, write_client,
+    write_identity, write_json,
 };
 use super::init::{addresses, check_name};
 use super::members::Membership;
@@ -60,7 +59,7 @@ pub fn admit(dir: &Path, options: &AdmitOptions) -> Result<NodeFiles, InitError>
     let node = plan(&dir, options, &nodes)?;
     record(&ca, &node)?;
     let staging = staging_in(&dir)?;
-    files.write_nodes(staging.path(), &node.name, &[&node], VALIDITY)?;
+    files.write_nodes(staging.path(), &node.name, &[&node], 0)?;
     move_into(staging.path(), &dir)?;
     Ok(NodeFiles::new(&dir, &node.name, &node))
 }
@@ -119,7 +118,7 @@ pub fn admit_machine(
     let new: Vec<&NodeSpec> = nodes[known..].iter().collect();
     new.iter().try_for_each(|node| record(&ca, node))?;
     let staging = staging_in(&dir)?;
-    files.write_nodes(staging.path(), &name, &new, VALIDITY)?;
+    files.write_nodes(staging.path(), &name, &new, 0)?;
     let description = format!("{name}.json");
     write_json(&staging.path().join(&description), &new)?;
     move_into(staging.path(), &dir)?;
@@ -223,83 +222,31 @@ fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
     Ok(format!("# Taken over from the other nodes.\n{settings}"))
 }
 
-/// Creates the files of a node in a container, and those of a client with all roles. Returns the
-/// node, and whether the first layout contains it. If it does not, the node must join.
-///
-/// A container cannot ask an operator for a node id, and several containers can start at the same
-/// time. So the number at the end of a node's name is its id: `node-4` is node 4. `cluster` can be
-/// read-only. It needs only `layout.json`, and `ca.pem`, `ca.key` and `secret` from `ca`.
-///
-/// # Errors
-///
-/// [`InitError`]. Some files may then exist in `dir`.
-pub fn prepare(
-    cluster: &Path,
-    dir: &Path,
-    name: &str,
-    host: &str,
-    zone: Option<&str>,
-) -> Result<(NodeSpec, bool), InitError> {
-    let files = ClusterFiles::read(cluster)?;
-    let first = files.layout.node_by_name(name);
-    let node = match first {
-        Some(node) => node.clone(),
-        None => numbered(&files.layout, name, host, zone)?,
-    };
-    files.write_nodes(dir, name, &[&node], VALIDITY)?;
-    write_client(dir, &files.authority, OPERATOR, VALIDITY, &files.layout)?;
-    Ok((node, first.is_some()))
-}
-
-/// Describes a node that the first layout does not contain.
-fn numbered(
-    layout: &Layout,
-    name: &str,
-    host: &str,
-    zone: Option<&str>,
-) -> Result<NodeSpec, InitError> {
-    check_name(name)?;
-    let digits = name.len() - name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
-    let number = name[name.len() - digits..].parse().ok();
-    let is_free = |id: &NodeId| id.0 > 0 && layout.node(*id).is_none();
-    let id = number.map(NodeId).filter(is_free).ok_or_else(|| {
-        InitError::Options(format!(
-            "the name {name:?} does not end with the id of a new node: write a name such as node-4"
-        ))
-    })?;
-    // `init` uses the same rule: the base port + the number of the node.
-    let first = &layout.nodes()[0];
-    let port = first.quic.rsplit_once(':').and_then(|(_, port)| {
-        let port = port.parse::<u64>().ok()? + id.0;
-        u16::try_from(port.checked_sub(first.id.0)?).ok()
-    });
-    let port = port.ok_or_else(|| {
-        InitError::Options(format!(
-            "there is no port for node {}: ports end at 65535",
-            id.0
-        ))
-    })?;
-    let (quic, http) = addresses(host, port)?;
-    Ok(NodeSpec {
-        id,
-        name: name.to_owned(),
-        region: first.region.clone(),
-        zone: zone.unwrap_or(name).to_owned(),
-        weight: 1,
-        quic,
-        http,
-        machine: None,
-    })
-}
-
 /// Creates a new certificate and key for a node that has lost them: `node.pem` and `node.key` in
 /// `dir`.
 ///
 /// # Errors
 ///
 /// [`InitError`], also if one of the files already exists.
-pub fn issue(ca: &Path, node: &str, valid: Duration, dir: &Path) -> Result<(), InitError> {
+pub fn issue(
+    ca: &Path,
+    node: &str,
+    enrollment: u64,
+    valid: Duration,
+    dir: &Path,
+) -> Result<(), InitError> {
     let authority = Authority::load(ca)?;
+    let identity = admitted_identity(ca, node)?;
+    fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+    write_identity(dir, &authority, &identity, enrollment, valid)
+}
+
+/// The identity of the node with this name.
+///
+/// # Errors
+///
+/// If the CA's directory has no record of it.
+pub fn admitted_identity(ca: &Path, node: &str) -> Result<Identity, InitError> {
     let nodes = recorded(ca)?;
     let Some(found) = nodes.iter().find(|found| found.name == node) else {
         let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
@@ -309,9 +256,7 @@ pub fn issue(ca: &Path, node: &str, valid: Duration, dir: &Path) -> Result<(), I
             names.join(", ")
         )));
     };
-    let issued = authority.issue(&Identity::Node(found.id.0), valid)?;
-    fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-    Ok(issued.save(&dir.join("node.pem"), &dir.join("node.key"))?)
+    Ok(Identity::Node(found.id.0))
 }
 
 /// Creates the configuration of a client, with a new certificate and key: `client.toml` and the
@@ -323,13 +268,14 @@ pub fn issue(ca: &Path, node: &str, valid: Duration, dir: &Path) -> Result<(), I
 pub fn issue_client(
     ca: &Path,
     name: &str,
+    enrollment: u64,
     valid: Duration,
     layout: &Layout,
     dir: &Path,
 ) -> Result<(), InitError> {
     let authority = Authority::load(ca)?;
     fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-    write_client(dir, &authority, name, valid, layout)
+    write_client(dir, &authority, name, enrollment, valid, layout)
 }
 
 /// Records a node beside the CA's key. An id is never assigned twice, because it identifies a

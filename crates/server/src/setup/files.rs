@@ -1,10 +1,11 @@
 //! The files of nodes and clients. [`init()`](crate::init()), [`admit()`](crate::admit()) and
-//! [`prepare()`](crate::prepare()) choose the nodes, and this module writes their files.
+//! [`Container`](crate::Container) choose the nodes, and this module writes their files.
 //!
 //! ```text
 //!   DIR/layout.json        the first layout; every node has a copy
 //!   DIR/members.json       the latest known membership; created after the first layout change
 //!   DIR/ca/ca.pem, ca.key  the CA; its key admits nodes and renews certificates, and stays here
+//!   DIR/ca/ca.conf         the cluster id and the certificate lifetime
 //!   DIR/ca/secret          the cluster's context secret; every node has a copy
 //!   DIR/ca/nodes/          descriptions of all nodes, so that no id is assigned twice
 //!   DIR/node-1.toml        the first node's configuration, which refers to these files:
@@ -26,7 +27,8 @@ use std::time::Duration;
 
 use quorate_report::group_in_order;
 use quorate_ring::{Layout, LayoutError, NodeSpec};
-use quorate_transport::{Authority, AuthorityError, Identity};
+use quorate_transport::{Authority, AuthorityError, Identity, NewKey};
+use quorate_trust::Files;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
@@ -156,8 +158,9 @@ impl ClusterFiles {
         dir: &Path,
         config: &str,
         nodes: &[&NodeSpec],
-        valid: Duration,
+        enrollment: u64,
     ) -> Result<(), InitError> {
+        let valid = self.authority.lifetime();
         for node in nodes {
             let own = dir.join(&node.name);
             make_dir(&own)?;
@@ -165,12 +168,35 @@ impl ClusterFiles {
             write_json(&own.join("layout.json"), &self.layout)?;
             write_json(&own.join("node.json"), node)?;
             write(&own.join("secret"), &self.secret, 0o600)?;
-            let issued = self.authority.issue(&Identity::Node(node.id.0), valid)?;
-            issued.save(&own.join("node.pem"), &own.join("node.key"))?;
+            let identity = Identity::Node(node.id.0);
+            write_identity(&own, &self.authority, &identity, enrollment, valid)?;
         }
         let text = node_toml(nodes, &self.settings);
         write(&dir.join(format!("{config}.toml")), &text, 0o644)
     }
+}
+
+/// Writes a new key and its certificate. For an external CA, a signing request takes the place of
+/// the certificate.
+pub(crate) fn write_identity(
+    dir: &Path,
+    authority: &Authority,
+    identity: &Identity,
+    enrollment: u64,
+    valid: Duration,
+) -> Result<(), InitError> {
+    let files = match identity {
+        Identity::Node(_) => Files::in_dir(dir, "node"),
+        Identity::Client(_) => Files::in_dir(dir, "client"),
+    };
+    if authority.is_external() {
+        let key = NewKey::generate()?;
+        let request = authority.external_request(&key, identity, enrollment)?;
+        write(&files.key, &key.pem(), 0o600)?;
+        return write(&files.request(), &request, 0o644);
+    }
+    let issued = authority.issue_enrolled(identity, enrollment, valid)?;
+    Ok(issued.save(&files.certificate, &files.key)?)
 }
 
 /// The configuration of one node, or of all nodes of a machine.
@@ -236,14 +262,15 @@ pub(crate) fn write_client(
     dir: &Path,
     authority: &Authority,
     name: &str,
+    enrollment: u64,
     valid: Duration,
     layout: &Layout,
 ) -> Result<(), InitError> {
     let own = dir.join("client");
     make_dir(&own)?;
     write(&own.join("ca.pem"), authority.certificate_pem(), 0o644)?;
-    let issued = authority.issue(&Identity::Client(name.to_owned()), valid)?;
-    issued.save(&own.join("client.pem"), &own.join("client.key"))?;
+    let identity = Identity::Client(name.to_owned());
+    write_identity(&own, authority, &identity, enrollment, valid)?;
     // Other machines cannot reach the HTTP addresses in the layout.
     let nodes = layout.nodes();
     let urls: Vec<String> = if nodes.iter().all(|node| is_loopback(&node.quic)) {

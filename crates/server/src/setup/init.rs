@@ -37,9 +37,11 @@ pub struct InitOptions {
     pub hosts: Vec<String>,
     /// Node I (counted from 1) uses this port + I: UDP for QUIC and TCP for HTTP.
     pub base_port: u16,
-    /// The validity of the nodes' certificates, at most that of the CA. The client's certificate is
-    /// valid as long as the CA.
+    /// The cluster's certificate lifetime. No certificate outlives the CA.
     pub valid: Duration,
+    /// The directory of an existing CA: `ca.pem`, and `ca.key` unless certificates are signed
+    /// elsewhere. `None` creates a CA.
+    pub ca: Option<PathBuf>,
 }
 
 impl Default for InitOptions {
@@ -53,6 +55,7 @@ impl Default for InitOptions {
             hosts: vec!["127.0.0.1".into()],
             base_port: 7400,
             valid: VALIDITY,
+            ca: None,
         }
     }
 }
@@ -75,7 +78,7 @@ pub struct InitReport {
 ///
 /// [`InitError`]. A failure leaves no files.
 pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> {
-    create(dir, plan(options)?, options.partitions, options.valid)
+    create(dir, plan(options)?, options)
 }
 
 /// Like [`init()`], for given nodes. Their HTTP addresses must be addresses of their machines.
@@ -84,14 +87,13 @@ pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> 
 ///
 /// The same as for [`init()`].
 pub fn init_at(dir: &Path, nodes: Vec<NodeSpec>) -> Result<InitReport, InitError> {
-    create(dir, nodes, None, VALIDITY)
+    create(dir, nodes, &InitOptions::default())
 }
 
 fn create(
     dir: &Path,
     nodes: Vec<NodeSpec>,
-    partitions: Option<u16>,
-    valid: Duration,
+    options: &InitOptions,
 ) -> Result<InitReport, InitError> {
     let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
     for node in &nodes {
@@ -101,8 +103,13 @@ fn create(
     let mut id = [0; 16];
     rng.fill_bytes(&mut id);
     let cluster = ClusterId(u128::from_be_bytes(id));
+    let authority = match &options.ca {
+        Some(ca) => Authority::import(ca, cluster.0)?,
+        None => Authority::create(cluster.0)?,
+    };
+    let (partitions, valid) = (options.partitions, options.valid);
     let files = ClusterFiles {
-        authority: Authority::create(cluster.0)?,
+        authority: authority.with_lifetime(valid),
         layout: Layout::first(
             cluster,
             LayoutSpec {
@@ -128,7 +135,7 @@ fn create(
     files.authority.save(&ca)?;
     write(&ca.join("secret"), &files.secret, 0o600)?;
     for (config, nodes) in &configs {
-        files.write_nodes(staged, config, nodes, valid)?;
+        files.write_nodes(staged, config, nodes, 0)?;
         for node in nodes {
             record(&ca, node)?;
             // A configuration in /etc has its data in /var/lib, which belongs to another user.
@@ -139,7 +146,7 @@ fn create(
             }
         }
     }
-    write_client(staged, &files.authority, OPERATOR, VALIDITY, &files.layout)?;
+    write_client(staged, &files.authority, OPERATOR, 0, valid, &files.layout)?;
     write_json(&staged.join("layout.json"), &files.layout)?;
     fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
     move_into(staged, &dir)?;

@@ -92,6 +92,12 @@ impl Membership {
         Ok(membership)
     }
 
+    /// The layout in force.
+    #[must_use]
+    pub fn layout(&self) -> &Layout {
+        &self.current
+    }
+
     /// Whether this node is a member.
     #[must_use]
     pub fn is_member(&self, id: NodeId) -> bool {

@@ -221,6 +221,7 @@ fn nodes_of_a_refused_layout_are_not_dialled() {
             nodes: nodes.collect(),
             dead: Default::default(),
             accept_loss: false,
+            override_buckets: false,
             level: None,
             alterations: Vec::new(),
         }));

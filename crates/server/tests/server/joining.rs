@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_ring::NodeId;
-use quorate_server::{AdmitOptions, admit, issue, prepare};
+use quorate_server::{AdmitOptions, Container, admit, issue};
 
 use crate::common::{Cluster, ask, edit, load, made, until};
 
@@ -52,8 +52,8 @@ fn admit_assigns_each_id_and_name_once() {
     }
 
     let (ca, new) = (cluster.join("ca"), dir.path().join("new"));
-    issue(&ca, "attic", HOUR, &new).unwrap();
-    let why = issue(&ca, "cellar", HOUR, &new).unwrap_err().to_string();
+    issue(&ca, "attic", 0, HOUR, &new).unwrap();
+    let why = issue(&ca, "cellar", 0, HOUR, &new).unwrap_err().to_string();
     assert!(why.contains("node-1, node-2, node-3, attic"), "{why}");
     std::fs::remove_dir_all(ca.join("nodes")).unwrap();
     let why = refused(&AdmitOptions::default());
@@ -67,8 +67,11 @@ fn the_id_of_a_node_in_a_container_is_the_number_in_its_name() {
     let prepare = |name: &str| {
         let to = dir.path().join(format!("volume of {name}"));
         std::fs::create_dir(&to).unwrap();
-        let made = prepare(&cluster, &to, name, &format!("{name}.nodes"), Some("a"));
-        made.map(|(node, is_first)| (node, is_first, to))
+        let made = Container::new(&cluster, name, &format!("{name}.nodes"), Some("a"));
+        made.map(|made| {
+            made.write_node(&to, 0).unwrap();
+            (made.node, made.is_founder, to)
+        })
     };
     for wrong in ["attic", "pod-2", "node-0"] {
         let why = prepare(wrong).unwrap_err().to_string();
@@ -76,7 +79,6 @@ fn the_id_of_a_node_in_a_container_is_the_number_in_its_name() {
     }
     let (node, is_first, to) = prepare("node-7").unwrap();
     assert_eq!((node.id, &*node.zone, is_first), (NodeId(7), "a", false));
-    assert!(to.join("client.toml").exists());
     load(&to.join("node-7.toml")).check().unwrap();
 
     // The first layout describes this node.
@@ -154,8 +156,8 @@ fn a_running_node_uses_a_certificate_that_replaces_its_own() {
     for file in ["node.pem", "node.key"] {
         std::fs::remove_file(own.join(file)).unwrap();
     }
-    issue(&ca, "node-1", HOUR, &own).unwrap();
-    assert!(issue(&ca, "node-1", HOUR, &own).is_err());
+    issue(&ca, "node-1", 0, HOUR, &own).unwrap();
+    assert!(issue(&ca, "node-1", 0, HOUR, &own).is_err());
     cluster.node(0).reload();
     until("the node to use the new certificate", || {
         ends(&cluster) < before

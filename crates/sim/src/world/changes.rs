@@ -135,6 +135,7 @@ impl World {
                 nodes,
                 dead,
                 accept_loss: false,
+                override_buckets: false,
                 level: None,
                 alterations,
             };

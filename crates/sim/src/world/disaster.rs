@@ -132,6 +132,7 @@ impl World {
             nodes: left.map(|i| Self::spec(i, 1, regions, machines)).collect(),
             dead,
             accept_loss: true,
+            override_buckets: false,
             level: None,
             alterations: Vec::new(),
         };

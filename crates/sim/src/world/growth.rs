@@ -95,6 +95,7 @@ impl World {
             nodes,
             dead: BTreeSet::new(),
             accept_loss: false,
+            override_buckets: false,
             level: None,
             alterations: Vec::new(),
         };

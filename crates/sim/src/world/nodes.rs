@@ -284,6 +284,7 @@ impl World {
                 let now = self.elapsed();
                 self.slots[i].backlogs.changed(now, &bucket, key);
             }
+            Output::LimitReached(..) => {}
             // The simulator does not ask for these.
             Output::OwnReplica(_) | Output::SlowRequest(_) => {}
         }

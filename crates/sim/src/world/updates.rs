@@ -146,6 +146,7 @@ impl World {
             nodes: newest.nodes().to_vec(),
             dead: BTreeSet::new(),
             accept_loss: false,
+            override_buckets: false,
             level: Some(2),
             alterations: Vec::new(),
         };

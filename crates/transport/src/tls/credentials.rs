@@ -16,7 +16,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::{provider, verify};
-use crate::identity::{IdentityError, PeerName};
+use crate::identity::{Identity, IdentityError, PeerName};
 
 /// Why credentials cannot be used. `file` and similar fields contain a path, or say that the text
 /// was given directly.
@@ -71,7 +71,7 @@ pub enum CredentialsError {
     /// The certificate has expired.
     #[error(
         "the certificate {file} expired on {until}: issue a new one where the CA's key is, with \
-         `quorate certificates issue`, or correct this machine's clock"
+         `quorate certificates renew --offline`, or correct this machine's clock"
     )]
     Expired {
         /// The certificate's file.
@@ -124,6 +124,12 @@ impl Validity {
         self.until - (whole / 3).min(RENEW_BEFORE_MAX)
     }
 
+    /// Whether the certificate is due for renewal now, or has expired.
+    #[must_use]
+    pub fn is_due(&self) -> bool {
+        self.renew_from() <= SystemTime::now()
+    }
+
     fn of(from: SystemTime, until: SystemTime) -> Self {
         // Certificates of this crate's authority are backdated. If this one is not, only its own
         // dates are known.
@@ -132,6 +138,44 @@ impl Validity {
             since: since.unwrap_or(from),
             until,
         }
+    }
+}
+
+/// A certificate without its key. It is not verified, and may have expired.
+#[derive(Debug)]
+pub struct Certificate {
+    /// The party that it names.
+    pub name: PeerName,
+    /// Its validity period.
+    pub validity: Validity,
+    chain: Vec<CertificateDer<'static>>,
+}
+
+impl Certificate {
+    /// Reads a PEM file.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or contains no certificate with a Quorate name.
+    pub fn read(path: &Path) -> Result<Self, CredentialsError> {
+        let text = PemText::read(path, "the certificate")?;
+        let chain = certificates(&text)?;
+        let (from, until) = dates(&chain[0]).map_err(|error| unusable(&text, error))?;
+        Ok(Certificate {
+            name: PeerName::from_certificate(&chain[0]).map_err(|error| unusable(&text, error))?,
+            validity: Validity::of(from, until),
+            chain,
+        })
+    }
+
+    /// Whether one of these CAs (PEM) has issued it, even if it has expired since.
+    #[must_use]
+    pub fn is_issued_by(&self, ca: &str) -> bool {
+        let mut roots = RootCertStore::empty();
+        let authorities = certificates(&PemText::new(ca, "the CA")).unwrap_or_default();
+        roots.add_parsable_certificates(authorities);
+        let at = self.validity.until.min(SystemTime::now());
+        verify::is_trusted(&roots, &self.chain, at, KeyUsage::client_auth())
     }
 }
 
@@ -154,7 +198,7 @@ impl fmt::Debug for Credentials {
 }
 
 /// PEM text, and its name for errors.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct PemText {
     pem: Vec<u8>,
     name: String,
@@ -241,11 +285,20 @@ impl Credentials {
     ) -> Result<Self, CredentialsError> {
         let authorities = certificates(ca)?;
         let mut roots = RootCertStore::empty();
+        let mut expired = None;
         for authority in &authorities {
-            check_dates(authority, &ca.name)?;
+            // An expired CA is not trusted, but the others in the file are.
+            if let Err(CredentialsError::Expired { until, .. }) = check_dates(authority, &ca.name) {
+                expired = Some(until);
+                continue;
+            }
             roots
                 .add(authority.clone())
                 .map_err(|error| unusable(ca, error))?;
+        }
+        if let Some(until) = expired.filter(|_| roots.is_empty()) {
+            let reason = format!("the CA expired on {until}: rotate it, or correct the clock");
+            return Err(unusable(ca, reason));
         }
         let roots = Arc::new(roots);
 
@@ -277,6 +330,12 @@ impl Credentials {
                 file: certificate.name.clone(),
                 source,
             })?;
+        if matches!(name.identity, Identity::Node(_))
+            && !verify::is_trusted(&roots, &chain, SystemTime::now(), KeyUsage::server_auth())
+        {
+            let reason = "a node needs the extended key usages serverAuth and clientAuth";
+            return Err(unusable(certificate, reason));
+        }
         Ok(Credentials {
             roots,
             pair,
@@ -296,6 +355,11 @@ impl Credentials {
     #[must_use]
     pub fn validity(&self) -> Validity {
         self.validity
+    }
+
+    /// Whether both have the same CAs and the same certificate.
+    pub(crate) fn is_same(&self, other: &Credentials) -> bool {
+        self.roots.roots == other.roots.roots && self.pair.cert == other.pair.cert
     }
 
     pub(crate) fn roots(&self) -> Arc<RootCertStore> {

@@ -17,7 +17,8 @@ use rustls::sign::SingleCertAndKey;
 
 #[cfg(feature = "authority")]
 pub(crate) use credentials::BACKDATE;
-pub use credentials::{Credentials, CredentialsError, PemText, Validity};
+pub use credentials::{Certificate, Credentials, CredentialsError, PemText, Validity};
+pub(crate) use verify::is_trusted;
 
 use crate::identity::{Identity, PeerName};
 
@@ -63,6 +64,7 @@ impl Expected {
             Expected::Node(id) => PeerName {
                 cluster,
                 identity: Identity::Node(id),
+                enrollment: 0,
             }
             .to_dns()
             .expect("every node id has a name"),

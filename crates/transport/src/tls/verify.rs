@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -13,6 +14,7 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
 
 use super::{Credentials, Expected, provider};
 use crate::identity::PeerName;
@@ -38,6 +40,22 @@ fn refuse(reason: String) -> Error {
 
 fn name_of(certificate: &CertificateDer<'_>) -> Result<PeerName, Error> {
     PeerName::from_certificate(certificate).map_err(|error| refuse(error.to_string()))
+}
+
+/// Whether a certificate chain leads to one of these CAs, and was valid for `usage` at that time.
+pub(crate) fn is_trusted(
+    roots: &rustls::RootCertStore,
+    chain: &[CertificateDer<'_>],
+    at: SystemTime,
+    usage: KeyUsage,
+) -> bool {
+    let Some(Ok(leaf)) = chain.first().map(EndEntityCert::try_from) else {
+        return false;
+    };
+    let algorithms = provider().signature_verification_algorithms.all;
+    let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
+    leaf.verify_for_usage(algorithms, &roots.roots, &chain[1..], at, usage, None, None)
+        .is_ok()
 }
 
 /// The dialler's check of the acceptor's certificate.

@@ -47,7 +47,8 @@ fn an_authority_is_saved_loaded_and_never_overwritten() {
         credentials.name(),
         &PeerName {
             cluster: CLUSTER,
-            identity: Identity::Node(7)
+            identity: Identity::Node(7),
+            enrollment: 0,
         }
     );
     let left = credentials
@@ -87,7 +88,7 @@ fn errors_name_the_broken_authority_file() {
         .unwrap();
     fs::write(dir.path().join("ca.pem"), node.certificate_pem).unwrap();
     fs::write(dir.path().join("ca.key"), node.key_pem).unwrap();
-    says("ca.pem is not usable: not a CA that `quorate init` made");
+    says("ca.pem is not usable: not a CA certificate");
 }
 
 #[test]
@@ -264,7 +265,7 @@ fn only_the_key_of_a_signing_request_is_used() {
     let authority = Authority::create(CLUSTER).unwrap();
     let (key, other) = (NewKey::generate().unwrap(), NewKey::generate().unwrap());
     let signed = authority
-        .sign(key.request(), &Identity::Node(3), DAY)
+        .sign(key.request(), &Identity::Node(3), 0, DAY)
         .unwrap();
     let ca = authority.certificate_pem();
     let credentials = Credentials::from_pem(ca, &signed, key.pem()).unwrap();
@@ -276,7 +277,7 @@ fn only_the_key_of_a_signing_request_is_used() {
     let middle = forged.len() / 2;
     forged[middle] ^= 1;
     for wrong in [&forged[..], b"", b"nonsense"] {
-        let refused = authority.sign(wrong, &Identity::Node(3), DAY);
+        let refused = authority.sign(wrong, &Identity::Node(3), 0, DAY);
         assert!(matches!(refused, Err(AuthorityError::Request(_))));
     }
 }

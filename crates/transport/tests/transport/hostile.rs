@@ -28,7 +28,7 @@ fn closed_with(error: ConnectionError) -> (u64, String) {
 #[test]
 fn a_bad_length_on_the_shared_stream_closes_that_connection_only() {
     run(async {
-        let max = Tuning::default().max_client_frame as u32;
+        let max = quorate_transport::INLINE_MAX as u32;
         let mut pair = pair(calm());
         let (mut near, mut far) = pair.connect().await;
         for (bytes, violation) in [

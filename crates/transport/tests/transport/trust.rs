@@ -127,6 +127,7 @@ fn an_unexpected_node_is_refused() {
         let found = PeerName {
             cluster: CLUSTER,
             identity: Identity::Node(1),
+            enrollment: 0,
         };
         assert_eq!(error, DialError::WrongIdentity { address, found });
 
@@ -198,6 +199,7 @@ fn another_cluster_under_the_same_ca_is_refused_by_both_sides() {
         let found = PeerName {
             cluster: other,
             identity: Identity::Node(1),
+            enrollment: 0,
         };
         for expected in [Expected::AnyNode, Expected::Node(1)] {
             let error = pair.dialler.dial(address, expected).await.unwrap_err();
@@ -413,7 +415,7 @@ fn a_dropped_acceptor_refuses_new_connections_and_keeps_the_old() {
 /// A certificate as a renewal creates it: the key stays with its owner.
 fn renewed(authority: &Authority, identity: Identity, validity: Duration) -> Credentials {
     let key = NewKey::generate().unwrap();
-    let signed = authority.sign(key.request(), &identity, validity);
+    let signed = authority.sign(key.request(), &identity, 0, validity);
     let ca = authority.certificate_pem();
     Credentials::from_pem(ca, signed.unwrap(), key.pem()).unwrap()
 }
@@ -485,5 +487,31 @@ fn a_renewed_dialler_connects_after_its_old_certificate_has_expired() {
         pair.dialler.renew(&longer).unwrap();
         pair.dialler.dial(address, Expected::Node(1)).await.unwrap();
         Pair::works(&mut near, &mut far).await;
+    });
+}
+
+#[test]
+fn removing_a_ca_closes_its_connections_in_both_directions() {
+    run(async {
+        for is_acceptor in [true, false] {
+            let mut pair = pair(calm());
+            let (mut near, mut far) = pair.connect().await;
+            let endpoint = if is_acceptor {
+                &pair.node
+            } else {
+                &pair.dialler
+            };
+            let new = Authority::create(CLUSTER).unwrap();
+            let issued = new.issue(endpoint.identity(), DAY).unwrap();
+            let trust = |ca: &str| {
+                let own = Credentials::from_pem(ca, &issued.certificate_pem, &issued.key_pem);
+                endpoint.renew(&own.unwrap()).unwrap();
+            };
+            trust(&[new.certificate_pem(), pair.authority.certificate_pem()].concat());
+            Pair::works(&mut near, &mut far).await;
+            trust(new.certificate_pem());
+            let reason = near.closed().await.to_string();
+            assert!(reason.contains("no longer trusted"), "{reason}");
+        }
     });
 }

@@ -1,5 +1,7 @@
 //! `quorate cluster apply`: commits the staged topology changes, which starts a rebalance.
 
+use quorate_client::Client;
+use quorate_protocol::{BucketAction, BucketRequest, Request};
 use serde_json::json;
 
 use super::outage::apply_layout;
@@ -37,6 +39,11 @@ pub(crate) struct Apply {
     #[arg(long)]
     accept_loss: bool,
 
+    /// Apply the layout even if buckets block it. A numeric quorum above the new number of replicas
+    /// then means all replicas. With --accept-loss, buckets that lose their last region are dropped
+    #[arg(long)]
+    override_buckets: bool,
+
     #[command(flatten)]
     direct: DirectChanges,
 
@@ -54,6 +61,7 @@ impl Apply {
             let client = self.cluster.connect().await?;
             let (planned, staged, mut apply) = planned(&client, &self.direct).await?;
             apply.accept_loss = self.accept_loss;
+            apply.override_buckets = self.override_buckets;
             if planned.is_empty() {
                 return Err(Failure::new(
                     "nothing is staged: see quorate cluster --help",
@@ -90,6 +98,9 @@ impl Apply {
                      remove them with quorate cluster revert"
                 ));
             }
+            if self.override_buckets && self.accept_loss {
+                drop_buckets(&client, &planned.leaving_buckets).await?;
+            }
             if self.follow {
                 return progress::follow(&self.cluster, &client, version, format).await;
             }
@@ -102,4 +113,23 @@ impl Apply {
             }
         })
     }
+}
+
+/// Drops the buckets that have lost their last region. The layout is applied first, so that a
+/// rejected change loses no data, and no client can create the buckets there again.
+async fn drop_buckets(client: &Client, names: &[String]) -> Result<(), Failure> {
+    for name in names {
+        let request = Request::Bucket(BucketRequest {
+            bucket: name.clone(),
+            action: BucketAction::Drop,
+        });
+        client.call(request, None).await.map_err(|error| {
+            Failure::new(format!(
+                "the layout is applied, but dropping bucket '{name}' failed: {error}. Drop the \
+                 buckets that `quorate cluster progress` names"
+            ))
+        })?;
+        output::remark(&format!("Dropped bucket '{name}'."));
+    }
+    Ok(())
 }

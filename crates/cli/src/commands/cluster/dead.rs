@@ -33,6 +33,10 @@ pub(crate) struct Dead {
     #[arg(long)]
     accept_loss: bool,
 
+    /// Proceed even if the numeric quorum of a bucket exceeds its new number of replicas
+    #[arg(long)]
+    override_buckets: bool,
+
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -79,6 +83,7 @@ impl Dead {
                 nodes: left.cloned().collect(),
                 dead,
                 accept_loss: self.accept_loss,
+                override_buckets: self.override_buckets,
                 level: None,
                 alterations: Vec::new(),
             };

@@ -31,17 +31,24 @@ pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayout) -> Losses {
     most
 }
 
-/// Returns warnings about the buckets that lose their last region with the next layout.
+/// The buckets that lose their last region with the next layout.
+#[derive(Default)]
+pub(super) struct LastRegions {
+    pub(super) warnings: Vec<String>,
+    /// The buckets that block the change, because their nodes are not dead.
+    pub(super) leaving: Vec<String>,
+}
+
 pub(super) async fn last_regions(
     client: &Client,
     known: &KnownLayouts,
     next: &Layout,
     apply: &ApplyLayout,
-) -> Result<Vec<String>, Failure> {
+) -> Result<LastRegions, Failure> {
     let live = &known.live;
     let keeps = |region: &str| next.regions().any(|kept| kept == region);
     if live.all().flat_map(Layout::regions).all(keeps) {
-        return Ok(Vec::new());
+        return Ok(LastRegions::default());
     }
     let mut then = live.clone();
     then.changes.push(LayoutChange::new(ProposedLayout {
@@ -67,11 +74,15 @@ pub(super) async fn last_regions(
     }
     if !leaving.is_empty() {
         words.push(format!(
-            "The change is refused, because {}.",
-            last_region_text(leaving)
+            "The change is refused, because {}. With --override-buckets --accept-loss, they are \
+             dropped, unless they are in the replica set default.",
+            last_region_text(&leaving)
         ));
     }
-    Ok(words)
+    Ok(LastRegions {
+        warnings: words,
+        leaving,
+    })
 }
 
 /// Returns a warning if the removal of dead nodes has a majority only with unrecovered votes, which

@@ -24,7 +24,7 @@ pub(crate) use add::add;
 use clap::Subcommand;
 use quorate_client::Client;
 use quorate_ring::NodeSpec;
-pub(crate) use stage::stage;
+pub(crate) use stage::stage_with;
 
 use crate::failure::Failure;
 use crate::output::Format;

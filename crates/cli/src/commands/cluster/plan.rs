@@ -78,6 +78,9 @@ pub(super) struct StagedPlan {
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
     pub(super) obstacles: Vec<String>,
+    /// The buckets that block the change, because they lose their last region.
+    #[serde(skip)]
+    pub(super) leaving_buckets: Vec<String>,
     /// The changes in words, grouped by machine.
     #[serde(skip)]
     summary: Vec<String>,
@@ -143,7 +146,8 @@ pub(super) async fn planned(
     for node in &effect.nodes {
         concerns.extend(too_little_space(node, &status));
     }
-    concerns.extend(last_regions(client, &known, &next, &apply).await?);
+    let last_regions = last_regions(client, &known, &next, &apply).await?;
+    concerns.extend(last_regions.warnings);
     let transition = Transition {
         known: &known,
         next: &next,
@@ -195,6 +199,7 @@ pub(super) async fn planned(
     let mut summary = describe(current.nodes(), staged.changes.iter());
     summary.sort_unstable();
     let planned = StagedPlan {
+        leaving_buckets: last_regions.leaving,
         summary,
         apply_args: format!(
             "--version {} --plan {plan}{}{}",

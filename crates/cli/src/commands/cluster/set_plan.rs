@@ -68,7 +68,7 @@ impl Transition<'_> {
         if self.is_altered(&named.set)
             && let Some(why) = impossible_quorum(&named.set, self.next, buckets)
         {
-            concerns.push(format!("The change is refused, because {why}."));
+            concerns.push(format!("A quorum exceeds the replica count: {why}."));
         }
         concerns.extend(buckets.iter().filter_map(|one| plan.lost_overlap(one)));
         concerns.extend(plan.single_copy());
@@ -304,7 +304,8 @@ pub(super) fn impossible_quorum(
             {
                 return Some(format!(
                     "bucket '{}' has {property}={text}, and the replica set '{}' would have \
-                     {replicas} replicas of each key: lower the quorum first",
+                     {replicas} replicas of each key: lower the quorum first, or use \
+                     --override-buckets",
                     bucket.name, bucket.replica_set
                 ));
             }
@@ -416,7 +417,7 @@ pub(super) mod tests {
         let parts = [
             "n=3 in eu (all regions, home eu) -> n=1 in eu (home eu)",
             "0 B to copy, and 2.00 MiB to free",
-            "The change is refused, because bucket 'orders' has r=2",
+            "A quorum exceeds the replica count: bucket 'orders' has r=2",
         ];
         assert_says(&plan_text(shop(3), Some(to(1, &["eu"], "eu"))), &parts);
     }

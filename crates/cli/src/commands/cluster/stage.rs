@@ -350,13 +350,24 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
 }
 
 /// Stages changes, and prints them.
-pub(crate) async fn stage(
+async fn stage(
     client: &Client,
     format: Format,
     changes: Vec<(String, StagedChange)>,
 ) -> Result<(), Failure> {
+    stage_with(client, format, changes, false).await
+}
+
+/// Like [`stage`]. With `override_buckets`, the quorums of buckets do not block an alteration.
+pub(crate) async fn stage_with(
+    client: &Client,
+    format: Format,
+    changes: Vec<(String, StagedChange)>,
+    override_buckets: bool,
+) -> Result<(), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
-    let (changes, replaced) = Staged::stage(client, known.live.newest(), changes).await?;
+    let current = known.live.newest();
+    let (changes, replaced) = Staged::stage(client, current, changes, override_buckets).await?;
     match format {
         Format::Json => {
             let staged = changes.iter().map(|(name, change)| {

@@ -185,6 +185,7 @@ impl Staged {
         client: &Client,
         current: &Layout,
         changes: Vec<(String, StagedChange)>,
+        override_buckets: bool,
     ) -> Result<(Vec<(String, StagedChange)>, Vec<String>), Failure> {
         let client = &client.for_commands();
         let mut staged = Staged::read(client).await?;
@@ -209,7 +210,7 @@ impl Staged {
             ))
         })?;
         for (_, change) in &merged {
-            if let StagedChange::Alter(alteration) = change {
+            if !override_buckets && let StagedChange::Alter(alteration) = change {
                 let buckets = all_buckets(client).await?;
                 if let Some(why) = impossible_quorum(&alteration.set, &next, &buckets) {
                     return Err(Failure::new(format!("{why}; nothing was staged")));

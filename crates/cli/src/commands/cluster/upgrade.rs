@@ -48,6 +48,7 @@ impl Upgrade {
                 nodes: newest.nodes().to_vec(),
                 dead: BTreeSet::new(),
                 accept_loss: false,
+                override_buckets: false,
                 level: Some(level),
                 alterations: Vec::new(),
             };

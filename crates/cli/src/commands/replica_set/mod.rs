@@ -64,6 +64,11 @@ struct Alter {
     #[command(flatten)]
     replication: ReplicationArgs,
 
+    /// Stage the change even if the numeric quorum of a bucket exceeds its new number of replicas.
+    /// `quorate cluster apply` needs the same flag
+    #[arg(long)]
+    override_buckets: bool,
+
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -127,7 +132,7 @@ impl Alter {
             home: self.replication.home,
         });
         let changes = vec![(format!("{STAGED_SET_PREFIX}{name}"), change)];
-        super::cluster::stage(&client, format, changes).await
+        super::cluster::stage_with(&client, format, changes, self.override_buckets).await
     }
 }
 

@@ -16,7 +16,7 @@ use http_body_util::BodyExt as _;
 use super::answers::empty;
 use super::{degraded, explain};
 use crate::http::problem::{Problem, ProblemKind};
-use crate::shared::connections::ConnectionStats;
+use crate::shared::connections::{ConnectionStats, OpenConnection};
 use crate::shared::shares::{Client, Share, Shares};
 
 /// Responses up to this size are not counted. So errors and health checks reach a client even if
@@ -32,6 +32,7 @@ pub(crate) struct SharedBody;
 pub(crate) struct ResponseMemory {
     shares: Arc<Shares>,
     client: Option<Client>,
+    credential: Option<Arc<str>>,
     /// `None` for requests that did not come over a socket, as in tests.
     stats: Option<Arc<ConnectionStats>>,
 }
@@ -82,11 +83,13 @@ impl Reserved {
 
 impl ResponseMemory {
     /// The part of `shares` for the client that sent this request.
-    pub(crate) fn new(shares: &Arc<Shares>, parts: &Parts) -> Self {
+    pub(crate) fn new(shares: &Arc<Shares>, credential: Option<Arc<str>>, parts: &Parts) -> Self {
+        let connection = parts.extensions.get::<Arc<OpenConnection>>();
         ResponseMemory {
             shares: Arc::clone(shares),
             client: parts.extensions.get().copied(),
-            stats: parts.extensions.get().cloned(),
+            credential,
+            stats: connection.map(|connection| Arc::clone(&connection.stats)),
         }
     }
 
@@ -95,7 +98,7 @@ impl ResponseMemory {
         if size <= SMALL_BYTES_MAX {
             return Ok(Reserved::default());
         }
-        let mut share = self.shares.share(self.client);
+        let mut share = self.shares.share_at(self.client, self.credential.as_ref());
         if !share.grow(size) {
             return Err(Problem::new(
                 ProblemKind::Overloaded,
@@ -109,13 +112,13 @@ impl ResponseMemory {
     /// The memory that the client may use for results that it will read later, in bytes. See
     /// [`Shares::headroom`].
     pub(crate) fn headroom_bytes(&self) -> usize {
-        self.shares.headroom(self.client)
+        self.shares.headroom(self.client, self.credential.as_ref())
     }
 
     /// Reserves [headroom](Self::headroom_bytes), also for a small result. `None` if there is too
     /// little.
     pub(crate) fn reserve_headroom(&self, size: usize) -> Option<Reserved> {
-        let mut share = self.shares.share(self.client);
+        let mut share = self.shares.share_at(self.client, self.credential.as_ref());
         (size <= self.headroom_bytes() && share.grow(size)).then(|| self.reserved(share, size))
     }
 

@@ -77,8 +77,7 @@ pub(crate) async fn put(
         value_bytes_max: DOCUMENT_BYTES_MAX,
         ..gateway.limits.clone()
     };
-    let (document, _) =
-        body::read(&parts.headers, &mut body, &limits, gateway.share(parts)).await?;
+    let (document, _) = body::read(&parts.headers, &mut body, &limits, gateway.share()).await?;
     if !document.is_empty() {
         headers::require_json(&parts.headers)?;
     }

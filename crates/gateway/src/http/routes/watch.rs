@@ -107,7 +107,7 @@ async fn respond(
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
     }
-    let open = OpenWatch::new(parts.extensions.get().cloned().unwrap_or_default());
+    let open = OpenWatch::new(parts.extensions.get());
     let first = timeout(FIRST_EVENT_TIME, watch.next()).await.ok();
     let events = Events {
         next: first.transpose().inspect_err(|_| open.count_failure())?,

@@ -28,6 +28,7 @@ use crate::redis::pubsub::subscriber::Subscriber;
 use crate::redis::stats::Outcome;
 use crate::redis::store::caller::Caller;
 use crate::redis::store::watched::Watch;
+use crate::shared::connections::OpenConnection;
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
 use crate::shared::shares::Client;
 
@@ -44,6 +45,7 @@ pub(super) struct Connection {
     session: Session,
     client: Client,
     address: SocketAddr,
+    place: Arc<OpenConnection>,
     /// The commands after `MULTI`.
     multi: Option<MultiQueue>,
     /// The node that has taken the last message of this connection.
@@ -78,12 +80,18 @@ async fn gone(caller: Arc<Caller>, inbox: &mut Inbox<impl AsyncRead + Unpin>) {
 }
 
 impl Connection {
-    pub(super) fn new(frontend: Arc<Frontend>, client: Client, address: SocketAddr) -> Connection {
+    pub(super) fn new(
+        frontend: Arc<Frontend>,
+        client: Client,
+        address: SocketAddr,
+        place: Arc<OpenConnection>,
+    ) -> Connection {
         Connection {
             session: Session::new(&frontend, client),
             frontend,
             client,
             address,
+            place,
             multi: None,
             publishes_at: None,
             is_over: false,
@@ -109,7 +117,7 @@ impl Connection {
                     _ = closing.wait_for(|closes| *closes) => return Ok(()),
                 }
             }
-            let share = frontend.replies.share(Some(self.client));
+            let share = self.session.caller.backend.share_of(&frontend.replies);
             let mut pipeline = Pipeline::new(&frontend.executor, share);
             self.take_commands(&mut inbox, &mut pipeline).await;
             if !pipeline.is_empty() || pipeline.is_full {
@@ -214,6 +222,8 @@ impl Connection {
                 .any(|argument| argv[0].eq_ignore_ascii_case(argument))
             {
                 let why = "a web browser or another HTTP client has used the Redis frontend";
+                let actor = self.session.caller.backend.actor();
+                actor.authorization_failed("request", &why);
                 self.frontend.context.stats.count("http", Outcome::Denied);
                 self.frontend
                     .context
@@ -224,6 +234,10 @@ impl Connection {
             }
             let command = Command::of(&argv);
             let ends_pipeline = command.as_ref().is_ok_and(|command| ends_pipeline(command));
+            let may_log_in = command.as_ref().is_ok_and(|command| is_open(command));
+            if !may_log_in && pipeline.is_empty() && !self.place.claim(None) {
+                return self.reject(pipeline).await;
+            }
             let caller = &self.session.caller;
             if pipeline.is_empty() {
                 caller.wait_for_quota().await;
@@ -249,7 +263,23 @@ impl Connection {
                 self.take(command, argv, limits, pipeline).await;
             }
             inbox.needs_token = self.session.needs_token();
+            if may_log_in {
+                // The replies of further commands are charged to the new credential.
+                pipeline.is_full = true;
+                if let Some(name) = &self.session.caller.credential
+                    && !(self.place.claim(Some(name)) && inbox.assign(name))
+                {
+                    return self.reject(pipeline).await;
+                }
+            }
         }
+    }
+
+    /// Ends a connection beyond the limit.
+    async fn reject(&mut self, pipeline: &mut Pipeline) {
+        self.is_over = true;
+        let error = Error::invalid("max number of clients reached");
+        pipeline.reply(None, Reply::Error(error)).await;
     }
 
     /// Takes a command. Most commands only join the pipeline.
@@ -267,6 +297,9 @@ impl Connection {
         if self.session.needs_token() && !command.as_ref().is_ok_and(|command| is_open(command)) {
             // A load balancer has no token, and must still see whether the node works.
             let not_ready = (name == "ping").then(|| self.session.check_ready().err());
+            if name != "ping" {
+                self.session.log_missing_token();
+            }
             let no_token = Error::NoAuth("Authentication required.".into());
             let error = not_ready.flatten().unwrap_or(no_token);
             return pipeline.reply(Some(name), Reply::Error(error)).await;

@@ -71,6 +71,11 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         }
     }
 
+    /// Charges the received bytes to this credential. Returns false if it has no room for them.
+    pub(super) fn assign(&self, credential: &Arc<str>) -> bool {
+        self.memory.assign(credential)
+    }
+
     /// The limits of a command, and of all commands of a transaction together.
     pub(super) fn limits(&self) -> quorate_redis::Limits {
         if self.needs_token {

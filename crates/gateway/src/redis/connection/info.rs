@@ -82,7 +82,7 @@ pub(super) async fn info(
     if is_asked("replication") {
         add("Replication", "role:master\nconnected_slaves:0\n");
     }
-    if (is_all || is_named("commandstats")) && backend.check_metrics().is_ok() {
+    if (is_all || is_named("commandstats")) && backend.allows(&Request::Status) {
         add("Commandstats", &commands(stats));
     }
     if is_asked("cluster") {
@@ -186,7 +186,7 @@ async fn keyspace(
             ..List::default()
         })
     };
-    if backend.check_request(&page_after(None)).is_err() {
+    if !backend.allows(&page_after(None)) {
         return None;
     }
     let began = Instant::now();

@@ -47,9 +47,11 @@ pub async fn serve_redis<F>(
     let context = StoreContext::new(&backend, limits, rules, stats);
     let frontend = Arc::new(Frontend::new(backend, context, tcp_port));
     let (closes, closing) = tokio::sync::watch::channel(false);
-    let connect = |stream, client, place| {
+    let connect = |stream, client, place: Arc<OpenConnection>| {
         let (frontend, tls, closing) = (Arc::clone(&frontend), tls.clone(), closing.clone());
-        serve_one(frontend, stream, tls, client, place, closing)
+        Arc::clone(&place).serve(stream, move |stream| {
+            serve_one(frontend, stream, tls, client, place, closing)
+        })
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
     accept(
@@ -77,7 +79,7 @@ async fn serve_one(
     stream: TcpStream,
     tls: Option<Arc<Tls>>,
     client: Client,
-    _place: OpenConnection,
+    place: Arc<OpenConnection>,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {
     let Ok(address) = stream.peer_addr() else {
@@ -90,7 +92,7 @@ async fn serve_one(
     }
     let limits = &frontend.context.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
-    let connection = Connection::new(frontend, client, address);
+    let connection = Connection::new(frontend, client, address, place);
     let served = match tls {
         None => connection.serve(stream, closing).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {

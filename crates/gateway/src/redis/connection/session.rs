@@ -48,6 +48,12 @@ impl Session {
         self.caller.credential.is_none() && self.caller.context.rules.requires_token
     }
 
+    /// Logs that the client has sent a command before its token.
+    pub(super) fn log_missing_token(&self) {
+        let actor = self.caller.backend.actor();
+        actor.authentication_failed(&"missing token");
+    }
+
     /// Checks that the client's token, if it has sent one, was not revoked and has not expired.
     pub(super) fn check_token(&self) -> Result<(), Error> {
         match self.caller.backend.denied() {
@@ -127,6 +133,7 @@ impl Session {
             Err(_) if user == b"default" && !frontend.context.rules.requires_token => {}
             Err(why @ Denied::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
             Err(why) => {
+                self.caller.backend.actor().credential_denied(&why);
                 let why = format!(
                     "the token is not accepted: {why}. Send a token of `quorate access create` as \
                      the password, with any user name"
@@ -165,6 +172,7 @@ impl Session {
             self.auth(&login).await?;
         }
         if self.needs_token() {
+            self.log_missing_token();
             let why = "HELLO must be called with the client already authenticated, otherwise the \
                        HELLO <proto> AUTH <user> <pass> option can be used to authenticate the \
                        client and select the RESP protocol version at the same time";

@@ -86,8 +86,7 @@ impl<'a> ReadSet<'a> {
             memory,
             grown_bytes: 0,
             hash_tag,
-            reservation: (takes_reservation && caller.check_writes().is_ok())
-                .then(|| random() as u32),
+            reservation: (takes_reservation && caller.allows_writes()).then(|| random() as u32),
             read: BTreeMap::new(),
             used: BTreeSet::new(),
             first_of_transaction: None,

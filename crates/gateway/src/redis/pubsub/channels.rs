@@ -312,7 +312,7 @@ impl Channels {
         } else {
             questions.extend((0..DATABASES).map(|database| (database, about.clone())));
         }
-        questions.retain(|(database, _)| caller.backend.check_reads(&bucket_of(*database)).is_ok());
+        questions.retain(|(database, _)| caller.backend.allows_reads(&bucket_of(*database)));
         let throttle = self.accounts.of(&caller.backend).throttle;
         let _own_permit = throttle.request().await;
         let _permit = self.askers.acquire().await;

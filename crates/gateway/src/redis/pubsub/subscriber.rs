@@ -82,8 +82,7 @@ impl Subscriber {
 
     /// Notes which databases the caller may read. The roles of a token never change.
     pub(super) fn authorize(&self, caller: &Caller) {
-        let readable =
-            (0..DATABASES).filter(|n| caller.backend.check_reads(&bucket_of(*n)).is_ok());
+        let readable = (0..DATABASES).filter(|n| caller.backend.allows_reads(&bucket_of(*n)));
         let bits = readable.map(|database| 1 << database).sum();
         self.readable.store(bits, Ordering::Relaxed);
     }

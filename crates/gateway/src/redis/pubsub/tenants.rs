@@ -136,7 +136,7 @@ impl Tenants {
         Tenants {
             all: HashMap::new(),
             index: BTreeSet::new(),
-            memory: Shares::new(queue_bytes_max, 100, 0),
+            memory: Shares::new(queue_bytes_max, 0, 0, None),
         }
     }
 

@@ -61,8 +61,16 @@ impl Caller {
 
     /// Checks that the token allows changing the database.
     pub(crate) fn check_writes(&self) -> Result<(), Error> {
-        let write = KeyWrite::new(self.bucket(), "", Action::Delete);
-        self.check(&Request::Write(Write::one(write)))
+        self.check(&self.any_write())
+    }
+
+    /// Whether the token would allow changing the database. A missing role is not logged.
+    pub(crate) fn allows_writes(&self) -> bool {
+        self.backend.allows(&self.any_write())
+    }
+
+    fn any_write(&self) -> Request {
+        Request::Write(Write::one(KeyWrite::new(self.bucket(), "", Action::Delete)))
     }
 
     /// Checks that the token allows a request.

@@ -36,8 +36,7 @@ impl StoreContext {
     ) -> StoreContext {
         let permits = REQUESTS_MAX.min(limits.requests_max / 2).max(1);
         StoreContext {
-            restricted: RestrictedBackend::new(Arc::clone(backend), limits.requests())
-                .with_backpressure(),
+            restricted: RestrictedBackend::new(Arc::clone(backend), limits.requests()).for_redis(),
             rules,
             quotas: Quotas::new(&limits),
             permits: Arc::new(Semaphore::new(permits)),

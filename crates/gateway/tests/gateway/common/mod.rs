@@ -371,6 +371,8 @@ impl State {
             | Request::Describe
             | Request::Layouts
             | Request::SetThrottle(_)
+            | Request::Revocations
+            | Request::Revoke(_)
             | Request::Notify(_)
             | Request::Apply(_) => Err(Refusal::Malformed("not over HTTP".to_owned())),
         }

@@ -33,6 +33,7 @@
 
 mod groups;
 mod proposals;
+mod quotas;
 mod replica_sets;
 mod superseded;
 
@@ -43,7 +44,7 @@ use std::sync::Arc;
 use quorate_crdt::{Grouping, KindProperties, Rules};
 use quorate_protocol::{
     BucketDescription, BucketEntry, BucketId, BucketKind, CLUSTER_BUCKET, Coverage, Properties,
-    Quorum, RESERVED_PREFIX, Refusal,
+    Quorum, RESERVED_PREFIX, Refusal, Superseded,
 };
 use quorate_ring::{DEFAULT_SET_NAME, NodeId, ReplicaSetId};
 
@@ -159,6 +160,9 @@ pub(crate) struct Buckets {
     superseded: BTreeMap<BucketId, KnownBucket>,
     /// The replicas of every partition, for `default` and for each replica set in the table.
     placements: SmallMap<ReplicaSetId, Arc<Placement>>,
+    /// For each replica set that clients have added to `placements`, the first bucket with which
+    /// this node has seen it. That bucket pays for the set, also after its drop.
+    set_creators: Vec<String>,
     digest: u128,
 }
 
@@ -201,6 +205,7 @@ impl Buckets {
             latest: BTreeMap::new(),
             superseded: BTreeMap::new(),
             placements: SmallMap::from_iter([(placement.set(), placement)]),
+            set_creators: Vec::new(),
             digest: 0,
         };
         for entry in stored {
@@ -514,6 +519,10 @@ impl Buckets {
         let defaults = quorums(&given, &self.defaults);
         let set = entry.replica_set(self.defaults.n);
         let set = set.map_err(|e| e.to_string())?;
+        if self.placement(set.id()).is_none() {
+            let bucket = Superseded::bucket_of(&entry.name);
+            self.set_creators.push(bucket.to_owned());
+        }
         let me = self.me;
         let placement = self
             .placements

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    BUCKETS_MAX, BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime,
-    Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, matches_bucket_pattern,
+    BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, Lifetime, Properties, PropertyChanges, Quorum,
+    REGIONS_MAX, Refusal, SIBLINGS_SETTING_MAX,
 };
 use quorate_ring::{NodeId, ReplicaSet};
 
@@ -194,57 +194,12 @@ impl Buckets {
         })
     }
 
-    /// Checks that a write or a change of a bucket may add an entry, if it would add one.
-    /// `limited_to` are the buckets to which the client's credential is limited. A client with such
-    /// a credential can use only a part of the table, so that it leaves room for the others.
-    ///
-    /// The table also contains the entries of dropped buckets, because a node that was away must
-    /// hear of the drop. But the names of these buckets can be used again.
-    ///
-    /// # Errors
-    /// A refusal, if there is no room.
-    pub(crate) fn check_room(
-        &self,
-        now: &BucketEntry,
-        limited_to: &[String],
-    ) -> Result<(), Refusal> {
-        if self.known.contains_key(&now.name) {
-            return Ok(());
-        }
-        let entries = self.known.values().map(|known| &known.entry);
-        let is_own = |entry: &&BucketEntry| {
-            let matches = |pattern: &String| matches_bucket_pattern(pattern, &entry.name);
-            limited_to.is_empty() || limited_to.iter().any(matches)
-        };
-        let own: Vec<&BucketEntry> = entries.filter(is_own).collect();
-        let whose = if self.known.len() >= BUCKETS_MAX {
-            format!("the cluster has reached its limit of {BUCKETS_MAX}")
-        } else if !limited_to.is_empty() && own.len() >= LIMITED_BUCKETS_MAX {
-            format!(
-                "this client's credential is limited to the buckets {}, and has reached its limit \
-                 of {LIMITED_BUCKETS_MAX}",
-                limited_to.join(", ")
-            )
-        } else {
-            return Ok(());
-        };
-        let dropped = own.iter().filter(|entry| !entry.is_in_use());
-        let way_out = match dropped.clone().next() {
-            None => "use an existing bucket, and tell keys apart by a prefix".to_owned(),
-            Some(first) => format!(
-                "{} buckets are dropped, and their names can be used again, such as '{}'",
-                dropped.count(),
-                first.name
-            ),
-        };
-        Err(Refusal::Impossible(format!(
-            "{whose} bucket names, which includes dropped buckets: {way_out}"
-        )))
-    }
-
     /// Checks that a bucket with these properties can work with the latest layout. Returns its
     /// replicas. A quorum that the bucket had `before` stays valid, even if nodes or regions have
     /// left since.
+    ///
+    /// Clients are not trusted to validate anything. Backups store properties as text, so this
+    /// rejects every value that [`PropertyChanges::set`] would not read back.
     fn check(
         &self,
         before: &Properties,
@@ -282,6 +237,20 @@ impl Buckets {
         }
         if given.max_siblings == Some(0) {
             return impossible("max_siblings=0 allows no value: it must be at least 1".to_owned());
+        }
+        if let Some(count) = given.max_siblings.filter(|n| *n > SIBLINGS_SETTING_MAX) {
+            return impossible(format!(
+                "max_siblings={count} is too high: the limit is {SIBLINGS_SETTING_MAX}"
+            ));
+        }
+        if given.group_by.as_deref() == Some("none") {
+            return impossible("group_by=none is reserved: use another separator".to_owned());
+        }
+        let mut regions = given.regions.iter().flatten().map(String::as_str);
+        if let Some(region) = regions.find(|name| name.contains(',') || name.trim() != *name) {
+            return impossible(format!(
+                "invalid region name '{region}': remove commas and surrounding spaces"
+            ));
         }
         // Check only the quorums that were given. The defaults never ask for more replicas than
         // there are.

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    BucketAction, Consistency, NAMED_SETS_MAX, NamedSet, Properties, PropertyChanges, Quorum,
-    RESERVED_PREFIX, Refusal,
+    ApplyLayout, BucketAction, Consistency, NamedSet, Principal, Properties, PropertyChanges,
+    Quorum, RESERVED_PREFIX, Refusal,
 };
 use quorate_ring::{Alteration, Layout, Partition, ReplicaSet, is_given_set_name};
 
@@ -51,7 +51,7 @@ impl<'a> WantedSet<'a> {
 
 impl Buckets {
     /// The replica set of buckets that no client has created.
-    pub(super) fn default_set(&self) -> &ReplicaSet {
+    pub(crate) fn default_set(&self) -> &ReplicaSet {
         self.implicit.placement.replica_set()
     }
 
@@ -87,7 +87,7 @@ impl Buckets {
             if !sets.is_empty() && !name.starts_with(RESERVED_PREFIX) {
                 return join_named_set(name, &sets, action, wanted, layouts);
             }
-            self.check_new_name(name)?;
+            check_new_name(name)?;
         } else if wanted.is_met_always_by(self.default_set(), layouts) {
             return Ok(self.default_set().clone());
         }
@@ -112,39 +112,17 @@ impl Buckets {
         Ok(new)
     }
 
-    /// Refuses a new replica set if the client's credential is `limited_to` some buckets. Such a
-    /// client must not use up the few named sets of the cluster.
-    pub(crate) fn check_may_name(&self, set: &str, limited_to: &[String]) -> Result<(), Refusal> {
-        if limited_to.is_empty() || self.named_sets().iter().any(|one| one.name == set) {
+    /// Rejects a new name for a replica set if a credential is limited to some buckets, because
+    /// all clients share these names.
+    pub(crate) fn check_may_name(&self, set: &str, by: &[Principal]) -> Result<(), Refusal> {
+        let is_limited = by.iter().any(Principal::is_limited);
+        if !is_limited || self.named_sets().iter().any(|one| one.name == set) {
             return Ok(());
         }
         Err(Refusal::Impossible(format!(
             "there is no replica set '{set}', and a credential that is limited to some buckets \
              cannot create one: name an existing set, or none"
         )))
-    }
-
-    /// Checks that a client may create a replica set with this name. A node keeps the vnodes of a
-    /// set without buckets until it restarts, so such a set counts too.
-    fn check_new_name(&self, name: &str) -> Result<(), Refusal> {
-        if !is_given_set_name(name) {
-            return Err(Refusal::Impossible(format!(
-                "a new replica set cannot have the name '{name}': names that begin with 'auto-' or \
-                 '{RESERVED_PREFIX}' are reserved"
-            )));
-        }
-        let names = self
-            .placements()
-            .filter_map(|p| p.replica_set().name.as_deref());
-        let others = names.filter(|other| *other != name && is_given_set_name(other));
-        if others.count() >= NAMED_SETS_MAX {
-            return Err(Refusal::Impossible(format!(
-                "the cluster has reached its limit of {NAMED_SETS_MAX} named replica sets: use one \
-                 of `quorate replica-set list`. A set whose buckets were dropped counts until the \
-                 nodes restart"
-            )));
-        }
-        Ok(())
     }
 
     /// The region of this node. A node that is leaving the cluster gives the oldest remaining one.
@@ -186,15 +164,19 @@ impl Buckets {
     /// A refusal, if a set is unknown, or if a bucket has a quorum that could never be met.
     pub(crate) fn check_alterations(
         &self,
-        alterations: &[Alteration],
+        apply: &ApplyLayout,
         next: &Layout,
     ) -> Result<(), Refusal> {
-        for Alteration { set, .. } in alterations {
+        for Alteration { set, .. } in &apply.alterations {
             let (id, name) = (set.id(), self.set_name(set));
             if self.placement(id).is_none() {
                 return Err(Refusal::NotFound(format!(
                     "there is no replica set '{name}': see `quorate replica-set list`"
                 )));
+            }
+            // Requests cap a default quorum at the number of replicas, so the buckets stay usable.
+            if apply.override_buckets {
+                continue;
             }
             let replicas = next.primaries(Partition(0), set).len();
             let buckets = self.known.values();
@@ -206,7 +188,8 @@ impl Buckets {
                     {
                         return Err(Refusal::Impossible(format!(
                             "bucket '{}' has {property}={count}, and the replica set '{name}' \
-                             would have {replicas} replicas of each key: lower the quorum first",
+                             would have {replicas} replicas of each key: lower the quorum first, \
+                             or use --override-buckets",
                             known.entry.name
                         )));
                     }
@@ -215,6 +198,17 @@ impl Buckets {
         }
         Ok(())
     }
+}
+
+/// Checks that a client may create a replica set with this name.
+fn check_new_name(name: &str) -> Result<(), Refusal> {
+    if is_given_set_name(name) {
+        return Ok(());
+    }
+    Err(Refusal::Impossible(format!(
+        "a new replica set cannot have the name '{name}': names that begin with 'auto-' or \
+         '{RESERVED_PREFIX}' are reserved"
+    )))
 }
 
 /// Chooses among the existing sets with a name. There are several only if they were created at the

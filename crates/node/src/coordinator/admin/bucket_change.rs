@@ -63,7 +63,7 @@ impl Coordinator {
                 check_level(cx, kind)?;
             }
             if let Some(set) = &changes.replica_set {
-                cx.buckets.check_may_name(set, &accepted.limited_to)?;
+                cx.buckets.check_may_name(set, &accepted.principals)?;
             }
         }
         if request.action == BucketAction::AutoCreateDatabase {
@@ -71,11 +71,10 @@ impl Coordinator {
         }
         let now = cx.buckets.entry(&request.bucket);
         let generation = now.generation;
-        if !request.action.drops_data() {
-            cx.buckets.check_room(&now, &accepted.limited_to)?;
-        }
         let proposal = cx.buckets.propose(now, &request.action, &cx.layouts)?;
         if proposal.must_be_empty {
+            // This only saves the listing. Other creations may use up the quota while it runs.
+            cx.check_quotas(&proposal.entry, &accepted.principals)?;
             return self.check_for_keys(cx, accepted, request, generation, None);
         }
         self.change(cx, accepted, request, proposal.entry)
@@ -89,6 +88,7 @@ impl Coordinator {
         request: BucketRequest,
         proposed: BucketEntry,
     ) -> Result<(), Refusal> {
+        cx.check_quotas(&proposed, &accepted.principals)?;
         let up = cx.nodes_up();
         let needed = cx.buckets.quorums_to_inform(
             &request.bucket,
@@ -194,7 +194,8 @@ impl Coordinator {
                 change.lost(*node);
             }
         }
-        cx.enqueue(Local::Ask(
+        // The table must have the entry before the next creation checks its quotas.
+        cx.enqueue_first(Local::Ask(
             id,
             ReplicaRequest::Bucket(Box::new(entry.clone())),
         ));

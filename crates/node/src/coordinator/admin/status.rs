@@ -89,7 +89,7 @@ impl Coordinator {
             deadline: now.after(accept::timeout(header, limits)?.min(TIMEOUT)),
             trace: header.trace,
             explain_log: None,
-            limited_to: Vec::new(),
+            principals: Vec::new(),
         };
         let (deadline, trace) = (accepted.deadline, accepted.trace);
         let state = StatusState::new(cx.config.me, own, asked.iter().copied());

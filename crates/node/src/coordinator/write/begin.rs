@@ -54,7 +54,7 @@ impl Coordinator {
         check_room_and_clock(cx, &writing, &terms)?;
         // This comes after all checks, because a refused write must not create its bucket.
         for key in writing.keys.iter().filter(|key| key.plan.write.adds()) {
-            cx.use_bucket(&key.target, &accepted.limited_to)?;
+            cx.use_bucket(&key.target, &accepted.principals)?;
         }
         let mut state = WriteState::new(&writing, terms);
         state.prefers_primaries = accepted.ownership.is_some();

@@ -104,7 +104,7 @@ impl Cluster {
                 Output::OwnReplica(step) => self.own_replica.push((at, step)),
                 Output::SlowRequest(slow) => self.slow.push((at, *slow)),
                 // No test asks for these.
-                Output::Overwrite(_) | Output::Changed(..) => {}
+                Output::Overwrite(_) | Output::Changed(..) | Output::LimitReached(..) => {}
             }
         }
     }

@@ -56,6 +56,7 @@ impl Cluster {
             Request::Buckets => "buckets".to_owned(),
             Request::Status => "status".to_owned(),
             Request::Apply(apply) => format!("layout {}", apply.version),
+            Request::Revocations | Request::Revoke(_) => "revocations".to_owned(),
             Request::Layouts => "layouts".to_owned(),
             Request::Notify(notify) => format!("{notify:?}"),
             Request::SetThrottle(bytes_per_second) => format!("set throttle {bytes_per_second:?}"),
@@ -132,6 +133,7 @@ impl Cluster {
             Answer::Layouts(told) => format!("{told:?}"),
             Answer::Lock(outcome) => format!("{outcome:?}"),
             Answer::Notifications(_) | Answer::Appended(_) => answer.name().to_owned(),
+            Answer::Revocations(revoked) => revoked.to_string(),
             Answer::Throttle(throttle) => format!("{throttle:?}"),
             Answer::Buckets(buckets) => format!("{buckets:?}"),
             Answer::Status(status) => {

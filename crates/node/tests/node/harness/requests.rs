@@ -89,6 +89,7 @@ pub(crate) fn layout(
         nodes: nodes.into_iter().map(|i| node_spec(i, "here")).collect(),
         dead: dead.iter().map(|i| NodeId(*i as u64)).collect(),
         accept_loss: false,
+        override_buckets: false,
         level: None,
         alterations: Vec::new(),
     }
@@ -254,5 +255,19 @@ impl And for Options {
     fn and(mut self, change: impl FnOnce(&mut Options)) -> Options {
         change(&mut self);
         self
+    }
+}
+
+/// The header of a request that has passed these credentials. Each is given by its bucket patterns,
+/// separated by spaces.
+pub(crate) fn with_principals(credentials: &[&str]) -> Header {
+    let principal = |patterns: &&str| quorate_protocol::Principal {
+        name: "tenant".to_owned(),
+        buckets: patterns.split_whitespace().map(str::to_owned).collect(),
+        is_operator: false,
+    };
+    Header {
+        principals: credentials.iter().map(principal).collect(),
+        ..Header::default()
     }
 }

@@ -236,6 +236,21 @@ fn a6_an_alteration_keeps_the_numeric_quorums_of_all_buckets_possible() {
 }
 
 #[test]
+fn a6_an_overridden_quorum_means_all_replicas() {
+    let mut c = five_nodes();
+    alter(&mut c, &default_set(), with_n(5));
+    create(&mut c, BUCKET, "w=4");
+    let mut apply = altered_layout(&c, &default_set(), with_n(3));
+    let blocked = c.refused(0, Request::Apply(Box::new(apply.clone())));
+    assert_says(&blocked, "--override-buckets");
+    apply.override_buckets = true;
+    c.apply(0, Request::Apply(Box::new(apply)));
+    finish(&mut c);
+    c.store(0, put("k", "v"));
+    assert_eq!(holders(&c, BUCKET, "k").len(), 3);
+}
+
+#[test]
 fn an_unknown_set_is_not_altered() {
     let mut c = five_nodes();
     let unknown = default_set().named(Some("shop")).expect("a sound name");

@@ -2,12 +2,14 @@
 //!
 //! - `copies` changes `n` and the regions of sets with data (A1, A2, A5 to A7).
 //! - `sets` tests what users see, and which set a new bucket gets (A3, A4).
+//! - `quotas` tests the limits for new sets, and the validation of properties.
 //! - `homes` tests home regions and their write owners (A8, A9).
 //! - `cluster_bucket` tests the set of the cluster's own bucket (A10).
 
 mod cluster_bucket;
 mod copies;
 mod homes;
+mod quotas;
 mod sets;
 
 use std::ops::Range;

@@ -1,6 +1,6 @@
 //! What users see of replica sets, and which set a new bucket gets.
 
-use quorate_protocol::{Answer, BucketAction, Header, NAMED_SETS_MAX, Refusal, Request};
+use quorate_protocol::{Answer, BucketAction, REPLICA_SETS_MAX, Refusal, Request};
 
 use super::{
     alter, begin_alter, create, default_set, describe, finish, five_nodes, given, holders, only_in,
@@ -172,7 +172,7 @@ fn a4_names_of_sets_are_checked_and_limited() {
         let answer = try_create(&mut c, &format!("replica_set={name}"));
         assert_says(&answer.why(Refusal::Impossible), says);
     }
-    for i in 0..NAMED_SETS_MAX {
+    for i in 0..REPLICA_SETS_MAX {
         create(&mut c, &format!("b{i}"), &format!("replica_set=set-{i}"));
     }
     let answer = try_create(&mut c, "replica_set=one-more");
@@ -184,9 +184,9 @@ fn a4_names_of_sets_are_checked_and_limited() {
     let answer = try_create(&mut c, "replica_set=one-more");
     assert_says(&answer.why(Refusal::Impossible), "limit");
 
-    // The limit does not apply to existing sets and to unnamed ones.
-    let unnamed = create(&mut c, "unnamed", "n=2").replica_set;
-    for name in ["set-0", "default", unnamed.as_str()] {
+    // The limit applies to unnamed sets too, but not to existing ones.
+    assert_says(&try_create(&mut c, "n=2").why(Refusal::Impossible), "limit");
+    for name in ["set-0", "default"] {
         let joined = create(
             &mut c,
             &format!("in-{name}"),
@@ -226,10 +226,7 @@ fn a4_a_limited_credential_joins_named_sets_but_creates_none() {
     let mut c = Cluster::of(3);
     create(&mut c, "orders", "replica_set=shop");
     let mut create_limited = |name: &str, words: &str| {
-        let header = Header {
-            limited_to: vec!["cart*".to_owned()],
-            ..Header::default()
-        };
+        let header = with_principals(&["cart*"]);
         let caller = c.ask_as(0, header, bucket(name, BucketAction::Create(given(words))));
         c.wait_for(caller)
     };

@@ -91,6 +91,7 @@ pub(crate) fn some_apply() -> ApplyLayout {
         nodes: vec![spec(1), spec(2)],
         dead: [NodeId(3)].into(),
         accept_loss: true,
+        override_buckets: true,
         level: None,
         alterations: vec![some_alteration()],
     }

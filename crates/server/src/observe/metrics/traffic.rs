@@ -88,6 +88,7 @@ impl Samples {
             slow: Vec::new(),
             redis: None,
             overload: None,
+            offenders: Vec::new(),
         }
     }
 }

@@ -17,6 +17,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
 
+use quorate_access::audit::bounded;
 use quorate_node::{Caller, Input, Output, OwnReplicaStep, SmallMap};
 use quorate_protocol::{
     Header, Message, ReplicaReply, ReplicaRequest, Request, RequestId, Route, TIMEOUT_MAX, Trace,
@@ -159,6 +160,7 @@ impl Tracer {
             Output::Send(_, Message::Abandon(_))
             | Output::Event(_)
             | Output::SlowRequest(_)
+            | Output::LimitReached(..)
             | Output::Overwrite(_)
             | Output::Changed(..) => {}
         }
@@ -212,7 +214,7 @@ impl Tracer {
             name,
             began: SystemTime::now(),
             took: Duration::ZERO,
-            attributes: Vec::from_iter(attribute.map(|(name, value)| (name, value.to_owned()))),
+            attributes: Vec::from_iter(attribute.map(|(name, value)| (name, bounded(value)))),
             is_error: false,
         };
         let since = Instant::now();

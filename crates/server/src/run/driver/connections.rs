@@ -4,6 +4,7 @@
 //! connection that this node accepted from it.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_node::{Input, SmallMap};
@@ -20,6 +21,8 @@ pub(super) struct Link {
     pub(super) direction: Direction,
     pub(super) sender: Sender,
     pub(super) opened_at: Instant,
+    /// The name in the certificate, if the peer is a client.
+    pub(super) credential: Option<Arc<str>>,
 }
 
 /// All open connections.
@@ -99,20 +102,20 @@ impl Connections {
     /// Adds a connection. Returns true if it replaces an older one that this node dialled to the
     /// same peer.
     fn insert(&mut self, id: ConnectionId, direction: Direction, sender: Sender) -> bool {
-        let mut replaced = None;
+        let (mut replaced, mut credential) = (None, None);
         match &direction {
             Direction::Dialled(node) => {
                 replaced = self.dialled.insert(*node, id);
             }
-            // The peer need not be in a layout. Its certificate proves that it belongs to this
-            // cluster, and it may be about to join or have left.
+            // The peer need not be in a layout. Its certificate is not revoked, so it may be about
+            // to join, or have hints to deliver.
             //
             // Do not replace an older connection, because answers go where the peer last sent a
             // request. The new connection may be a short one for discovery.
             Direction::Accepted(Identity::Node(node)) => {
                 self.accepted.entry(NodeId(*node)).or_insert(id);
             }
-            Direction::Accepted(Identity::Client(_)) => {}
+            Direction::Accepted(Identity::Client(name)) => credential = Some(name.as_str().into()),
         }
         if let Some(old) = replaced {
             self.links.remove(&old);
@@ -123,6 +126,7 @@ impl Connections {
                 direction,
                 sender,
                 opened_at: Instant::now(),
+                credential,
             },
         );
         replaced.is_some()
@@ -170,6 +174,9 @@ fn is_client(direction: &Direction) -> bool {
 
 impl Driver {
     pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
+        if !self.greet(&sender, is_client(&direction)) {
+            return;
+        }
         let Direction::Dialled(node) = direction else {
             // The peer may have restarted, or given up the older connections during a partition.
             if let Identity::Node(node) = sender.peer() {
@@ -246,8 +253,12 @@ impl Driver {
         let peer = sender.peer().to_string();
         if self.warnings.should_log(PeerWarning::BreaksProtocol, &peer) {
             let address = sender.remote_address();
-            tracing::warn!(peer, %address, reason = what, "closed the connection of a peer that \
-                                                           violated the protocol");
+            tracing::warn!(
+                peer,
+                %address,
+                reason = quorate_access::audit::bounded(what),
+                "closed the connection of a peer that violated the protocol"
+            );
         }
         self.close_connection(id, what);
     }

@@ -166,6 +166,7 @@ impl Driver {
             traffic: Traffic {
                 slow: self.slow_log.latest(),
                 overload: self.measure_overload(),
+                offenders: self.recent_offenders(),
                 redis: serves_redis.then(|| self.metrics.recent_redis_traffic()),
                 ..self.metrics.recent_traffic()
             },

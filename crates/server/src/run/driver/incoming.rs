@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorate_access::audit::Actor;
 use quorate_gateway::Origin;
 use quorate_node::Input;
 use quorate_protocol::{
@@ -33,6 +34,8 @@ impl Driver {
                     if let Identity::Client(name) = from
                         && let Err(refusal) = self.config.access.check_operator(name)
                     {
+                        Actor::quic(name, link.sender.remote_address())
+                            .authorization_failed("certificate.request", &refusal);
                         let refused = CertificateAnswer::Refused(refusal.to_string());
                         let refused = CertificateMessage::Answer(request, refused);
                         let _ = self.send_frame(id, refused.encode());
@@ -63,7 +66,22 @@ impl Driver {
                 _ => return self.close_violator(id, &error.to_string()),
             },
         };
+        if let Some(rejection) = self.departure.rejection(&message) {
+            let _ = self.send_frame(id, rejection.encode());
+            return;
+        }
         match (&link.direction, message) {
+            (
+                Direction::Dialled(_) | Direction::Accepted(Identity::Node(_)),
+                Message::Answer(_, Answer::Revocations(revoked)),
+            ) => self.adopt_revocations(&revoked),
+            (
+                Direction::Accepted(Identity::Node(node)),
+                Message::Request(_, _, Request::Revoke(revoked)),
+            ) => {
+                let node = NodeId(*node);
+                self.on_departed(node, &revoked);
+            }
             (
                 Direction::Dialled(node),
                 message @ (Message::Answer(request, _) | Message::Reply(request, _)),
@@ -76,14 +94,16 @@ impl Driver {
             }
             (
                 Direction::Accepted(Identity::Node(_)),
-                Message::Request(request, _, Request::Notify(notify)),
+                Message::Request(request, header, Request::Notify(notify)),
             ) => {
                 let answer_to = AnswerTo::Client {
                     connection: id,
                     request,
                     writes: notify.publishes(),
+                    audit: None,
+                    share: None,
                 };
-                self.on_notify_request(answer_to, notify);
+                self.on_notify_request(answer_to, header, notify);
             }
             (
                 Direction::Accepted(Identity::Node(node)),
@@ -124,25 +144,28 @@ impl Driver {
             ) if !header.forwarded => {
                 self.keep_readable(name, &mut body);
                 let access = &self.config.access;
-                let requests_max = self.config.frontends.limits.client_requests_max();
-                let allowed = if self.pending.of_connection(id) < requests_max {
-                    access.authorize_client(name, &mut header, &body)
-                } else {
-                    Err(Refusal::Overloaded)
-                };
-                if let Err(refusal) = allowed {
-                    if refusal == Refusal::Overloaded {
-                        self.metrics.shed_early();
+                let allowed = access
+                    .authorize_client(name, &mut header, &body)
+                    .and_then(|()| self.charge_request(id, link, &body, frame.len()));
+                let actor = Actor::quic(name, link.sender.remote_address());
+                let share = match allowed {
+                    Ok(share) => share,
+                    Err(refusal) => {
+                        actor.request_rejected(&body, &refusal);
+                        if refusal == Refusal::Overloaded {
+                            self.metrics.shed_early();
+                        }
+                        let refused = Message::Answer(request, Answer::Refused(refusal));
+                        let _ = self.send_frame(id, refused.encode());
+                        return;
                     }
-                    let refused = Message::Answer(request, Answer::Refused(refusal));
-                    let _ = self.send_frame(id, refused.encode());
-                    return;
-                }
-                quorate_access::audit(name, &body);
+                };
                 let answer_to = AnswerTo::Client {
                     connection: id,
                     request,
                     writes: body.is_write(),
+                    audit: self.begin_audit(actor, &header, &body),
+                    share: Some(share),
                 };
                 let origin = Origin {
                     flow: Flow::of(name, false),

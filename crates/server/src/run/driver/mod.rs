@@ -11,12 +11,13 @@
 //! message with a new layout, which may be held back (`new_layouts`).
 
 use std::collections::BTreeSet;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_access::Offenders;
 use quorate_gossip::Member;
 use quorate_node::{
     Caller, ComputedLayout, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level,
@@ -38,6 +39,7 @@ use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, FrontendRequest};
 use super::full_flows::FullFlows;
+use super::peers::clients::RequestLimits;
 use super::peers::gossip::LocalInfo;
 use crate::config::{FrontendConfig, Network};
 use crate::host::neighbours::Neighbours;
@@ -46,7 +48,10 @@ use crate::observe::metrics::{Metrics, Report as _};
 use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
 
+mod audit;
+mod client_limits;
 mod connections;
+mod departure;
 mod health;
 mod incoming;
 mod lifecycle;
@@ -58,6 +63,7 @@ mod overload;
 mod processes;
 mod recovery;
 mod requests;
+mod revocation;
 mod roster;
 mod send_queues;
 mod traffic;
@@ -66,13 +72,15 @@ mod wall_clock;
 mod warnings;
 
 use connections::Connections;
+use departure::Departure;
 use health::HealthLog;
 use lifecycle::LifecycleLog;
 use liveness::Liveness;
-use notify::{Poller, Relayed};
+use notify::Relayed;
 use overload::OverloadLog;
 use processes::Processes;
 use requests::{AnswerTo, PendingRequests};
+use revocation::RevocationState;
 use send_queues::SendQueues;
 use traffic::Traffic;
 use warnings::PeerWarnings;
@@ -146,6 +154,10 @@ pub(crate) struct DriverConfig {
     pub(crate) check_https: Arc<Notify>,
     /// The flows whose requests the gateway sheds.
     pub(crate) full_flows: FullFlows,
+    /// The clients that have reached a limit.
+    pub(crate) offenders: Offenders,
+    /// The limits on the requests of QUIC clients.
+    pub(crate) request_limits: RequestLimits,
     /// Which clients may do what.
     pub(crate) access: Access,
     /// Records traces, if they are exported or logged.
@@ -193,9 +205,7 @@ pub(crate) struct Driver {
     /// The events that the last iteration had no time for.
     unhandled: VecDeque<Event>,
     /// The notifications of this node.
-    backlogs: Backlogs<(Caller, Option<Poller>)>,
-    /// How many long polls of each QUIC client the backlogs hold, including abandoned ones.
-    client_polls: HashMap<Poller, usize>,
+    backlogs: Backlogs<Caller>,
     relayed: Relayed,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
@@ -213,6 +223,8 @@ pub(crate) struct Driver {
     slow_log: SlowLog,
     health: HealthLog,
     lifecycle: LifecycleLog,
+    revocation: RevocationState,
+    departure: Departure,
     /// When the requests of frontend clients that are gone were last ended.
     swept: Instant,
     /// Whether storage has finished tickets in this iteration. The core is told once, because it
@@ -234,7 +246,6 @@ impl Driver {
         });
         let mut driver = Driver {
             backlogs: Backlogs::new(rand::random(), config.notify_backlog_bytes),
-            client_polls: HashMap::new(),
             relayed: Relayed::default(),
             is_stopping: false,
             node,
@@ -268,9 +279,12 @@ impl Driver {
             slow_log: SlowLog::default(),
             health: HealthLog::default(),
             lifecycle: LifecycleLog::default(),
+            revocation: RevocationState::default(),
+            departure: Departure::Enrolled,
             swept: Instant::now(),
             has_prefetched: false,
         };
+        driver.load_revocations();
         driver.refresh_roster();
         driver.metrics.regions(&driver.node.region_links());
         driver
@@ -345,6 +359,9 @@ impl Driver {
             }
             self.wake(background_time);
             self.carry_out();
+            if self.is_stopping {
+                self.check_departure();
+            }
             self.publish_overload();
             // Any message may have changed the readiness.
             if !self.readiness.is_ready() {
@@ -540,6 +557,8 @@ impl Driver {
                 self.relayed.end(None);
                 self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);
+                self.retry_saving_revocations();
+                self.check_departure();
             }
             Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
             Event::Closed(id, reason) => self.remove_connection(id, &reason),

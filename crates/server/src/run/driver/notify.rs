@@ -1,27 +1,18 @@
 //! Serves long polls from this node's backlogs, and proxies those of its frontends to other nodes.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 use quorate_node::Output;
 use quorate_protocol::{
-    Answer, Get, Header, Message, NotifyAction, NotifyRequest, Options, POLL_BUCKETS_MAX, Refusal,
-    Request, RequestId, Topic,
+    Answer, Get, Header, Message, NotifyAction, NotifyRequest, Options, POLL_BUCKETS_MAX,
+    Principal, Refusal, Request, RequestId,
 };
 use quorate_ring::NodeId;
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::requests::AnswerTo;
-use crate::run::event::ConnectionId;
-
-/// How many long polls of each topic the backlogs hold for one QUIC client. A client has one for
-/// each watched bucket.
-const CLIENT_POLLS_MAX: usize = 512;
-
-/// A QUIC client, and the topic of its long poll.
-pub(super) type Poller = (ConnectionId, Topic);
 
 /// The requests that this node has passed to other nodes for its frontends.
 #[derive(Default)]
@@ -65,12 +56,17 @@ impl Driver {
     }
 
     /// Handles a request of a listener: of this node, of another node, or of a QUIC client.
-    pub(super) fn on_notify_request(&mut self, answer_to: AnswerTo, request: NotifyRequest) {
+    pub(super) fn on_notify_request(
+        &mut self,
+        answer_to: AnswerTo,
+        header: Header,
+        request: NotifyRequest,
+    ) {
         let node = request.node;
         let answer_to = match (answer_to, self.connections.dialled(node)) {
             (AnswerTo::Frontend { answer_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, answer_to);
-                let message = Message::Request(id, Header::default(), Request::Notify(request));
+                let message = Message::Request(id, header, Request::Notify(request));
                 self.await_answer(node, &message);
                 if let Err(refusal) = self.send_frame(connection, message.encode()) {
                     self.relayed
@@ -80,31 +76,16 @@ impl Driver {
             }
             (answer_to, _) => answer_to,
         };
-        let client = match (&answer_to, &request.action) {
-            (AnswerTo::Client { connection, .. }, NotifyAction::LongPoll(poll))
-                if self.connections.is_client(*connection) =>
-            {
-                Some((*connection, poll.topic))
-            }
-            _ => None,
-        };
         let caller = self.add_uncounted(answer_to);
-        let count = client.and_then(|client| self.client_polls.get(&client));
-        let refusal = if node != self.config.id {
-            Refusal::NO_NODE
-        } else if count.is_some_and(|count| *count >= CLIENT_POLLS_MAX) {
-            self.metrics.notify_refusals.notify_refused.inc();
-            Refusal::Overloaded
-        } else {
-            if let Some(client) = client {
-                *self.client_polls.entry(client).or_default() += 1;
-            }
-            return self
-                .backlogs
-                .ask(self.uptime(), (caller, client), request.action);
-        };
-        self.outputs
-            .push(Output::Answer(caller, Answer::Refused(refusal)));
+        if node != self.config.id {
+            let refused = Answer::Refused(Refusal::NO_NODE);
+            return self.outputs.push(Output::Answer(caller, refused));
+        }
+        let (now, payer) = (self.uptime(), Principal::payer(&header.principals));
+        let is_exhausted = self.backlogs.ask_as(now, payer, caller, request.action);
+        if is_exhausted && let Some(payer) = payer {
+            self.config.offenders.report(payer, "notification backlogs");
+        }
     }
 
     /// Removes the buckets from a long poll that this QUIC client may not read. If it may read
@@ -140,17 +121,11 @@ impl Driver {
         let answers = self
             .backlogs
             .answers(now, layout.version(), |b| node.generation_of(b));
-        for ((caller, client), answer) in answers {
+        for (caller, answer) in answers {
             if answer == Answer::Refused(Refusal::Overloaded) {
                 self.metrics.notify_refusals.notify_refused.inc();
             }
             self.outputs.push(Output::Answer(caller, answer));
-            if let Some(Entry::Occupied(mut count)) = client.map(|id| self.client_polls.entry(id)) {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
-                }
-            }
         }
         if let Some(buckets) = self.backlogs.take_listened() {
             node.listen_to(buckets);

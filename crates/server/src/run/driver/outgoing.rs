@@ -15,6 +15,9 @@ use crate::run::event::ConnectionId;
 /// nothing was written.
 pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::unanswered(false, true);
 
+/// If not even a response of this size fits into a client's memory, its connection is closed.
+const REJECTION_BYTES_MAX: usize = 128;
+
 impl Driver {
     /// Executes the core's outputs until there are none left.
     pub(super) fn flush(&mut self) {
@@ -38,6 +41,7 @@ impl Driver {
                         self.slow_log.add(&self.config.name, &self.peers, &slow);
                     }
                     Output::Changed(bucket, key) => self.on_changed(&bucket, key),
+                    Output::LimitReached(who, limit) => self.config.offenders.report(&who, limit),
                     // The tracer has seen the first. The driver does not ask for the second.
                     Output::OwnReplica(_) | Output::Overwrite(_) => {}
                 }
@@ -213,6 +217,11 @@ impl Driver {
                 size: length as u64,
                 limit: max as u64,
             }),
+            Err(SendError::Backlogged { .. })
+                if link.credential.is_some() && bytes > REJECTION_BYTES_MAX =>
+            {
+                Err(Refusal::Overloaded)
+            }
             Err(error @ (SendError::Backlogged { .. } | SendError::Empty)) => {
                 self.close_backlogged(id, &error);
                 Ok(())

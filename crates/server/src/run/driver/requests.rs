@@ -3,17 +3,19 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use quorate_gateway::Origin;
+use quorate_access::audit;
+use quorate_gateway::{Origin, Share};
 use quorate_node::{Admission, Caller, Demand, Input, Output, Permit, Time, Verdict};
-use quorate_protocol::{Answer, Header, Message, Refusal, Request, RequestId};
+use quorate_protocol::{Answer, Flow, Header, Message, Refusal, Request, RequestId};
 use tokio::sync::oneshot;
 
 use super::Driver;
+use super::audit::LastAccessTable;
+use super::client_limits::{RESERVE_READ_BYTES_MIN, ReadUsage};
 use super::incoming::deduct_queue_time;
 use super::outgoing::OUTCOME_UNKNOWN;
 use crate::observe::metrics::{Operation, Report as _};
 use crate::run::event::ConnectionId;
-use crate::run::peers::gossip;
 
 /// A longer sync is a write stall, which counts as overload.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
@@ -35,6 +37,9 @@ pub(super) enum AnswerTo {
         connection: ConnectionId,
         request: RequestId,
         writes: bool,
+        audit: Option<audit::Entry>,
+        /// The request's part of its credential's limit. `None` for a node.
+        share: Option<Share>,
     },
 }
 
@@ -53,6 +58,20 @@ struct PendingRequest {
     /// When it arrived.
     since: Instant,
     permit: Option<Permit>,
+    /// What it has added to [`ReadUsage`].
+    read: Option<(Flow, usize)>,
+    reads_access_table: bool,
+}
+
+impl PendingRequest {
+    /// The connection whose request limit applies. Long polls have their own limits. Otherwise the
+    /// watches of one tenant could fill the connection of a gateway.
+    fn charged_connection(&self) -> Option<ConnectionId> {
+        match self.answer_to {
+            AnswerTo::Client { connection, .. } if self.operation.is_some() => Some(connection),
+            _ => None,
+        }
+    }
 }
 
 /// A request that the core does not know yet.
@@ -62,7 +81,8 @@ pub(super) struct NewRequest {
     request: Request,
     /// When it arrived.
     since: Instant,
-    is_from_frontend: bool,
+    /// `None` for the node's own requests and for commands, which need no response memory.
+    flow: Option<Flow>,
 }
 
 /// All requests of clients of this node that have no answer yet.
@@ -72,6 +92,8 @@ pub(super) struct PendingRequests {
     /// How many of them each QUIC client has.
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
+    pub(super) reads: ReadUsage,
+    pub(super) last_access_table: LastAccessTable,
     /// Each request has the time at which it was queued there.
     pub(super) admission: Admission<(Time, NewRequest)>,
 }
@@ -93,7 +115,7 @@ impl PendingRequests {
     fn insert(&mut self, request: PendingRequest) -> Caller {
         self.last_caller += 1;
         let caller = Caller(self.last_caller);
-        if let AnswerTo::Client { connection, .. } = request.answer_to {
+        if let Some(connection) = request.charged_connection() {
             *self.by_connection.entry(connection).or_default() += 1;
         }
         self.requests.insert(caller, request);
@@ -102,7 +124,7 @@ impl PendingRequests {
 
     fn remove(&mut self, caller: Caller) -> Option<PendingRequest> {
         let request = self.requests.remove(&caller)?;
-        self.release(&request.answer_to);
+        self.release(&request);
         Some(request)
     }
 
@@ -111,8 +133,11 @@ impl PendingRequests {
         self.by_connection.get(&id).copied().unwrap_or(0)
     }
 
-    fn release(&mut self, answer_to: &AnswerTo) {
-        if let AnswerTo::Client { connection, .. } = answer_to
+    fn release(&mut self, request: &PendingRequest) {
+        if let Some((flow, bytes)) = request.read {
+            self.reads.release(flow, bytes);
+        }
+        if let Some(connection) = &request.charged_connection()
             && let Some(count) = self.by_connection.get_mut(connection)
         {
             *count -= 1;
@@ -152,7 +177,7 @@ impl PendingRequests {
         let removed: Vec<_> = removed.collect();
         let callers = removed.iter().map(|(caller, _)| *caller).collect();
         for (_, request) in removed {
-            self.release(&request.answer_to);
+            self.release(&request);
             if let Some(permit) = request.permit {
                 self.admission.cancel(permit);
             }
@@ -181,15 +206,22 @@ impl Driver {
         request: Request,
         since: Instant,
     ) {
+        if let Some(refusal) = self.departure.refusal(&request) {
+            return self.respond_now(answer_to, Answer::Refused(refusal));
+        }
+        match &request {
+            Request::Revocations => return self.list_revocations(answer_to),
+            Request::Revoke(revoked) => return self.on_revoke(answer_to, revoked),
+            _ => {}
+        }
         if let Request::Notify(notify) = request {
-            return self.on_notify_request(answer_to, notify);
+            return self.on_notify_request(answer_to, header, notify);
         }
         let is_half_full = self.pending.len() >= self.config.frontends.limits.requests_max / 2;
         if is_half_full && self.swept.elapsed() >= SWEEP_INTERVAL {
             self.end_abandoned_requests();
         }
         let is_own = matches!(answer_to, AnswerTo::Frontend { is_own: true, .. });
-        let is_from_frontend = matches!(answer_to, AnswerTo::Frontend { is_own: false, .. });
         if !is_own {
             self.metrics.asked(&request);
         }
@@ -198,18 +230,21 @@ impl Driver {
             operation: (!is_own).then(|| Operation::of(&request)),
             since,
             permit: None,
+            read: None,
+            reads_access_table: LastAccessTable::is_read_by(&header, &request),
         });
         let demand = Demand::of(origin.flow, &header, &request).filter(|_| !is_own);
         if demand.is_some() && header.timeout_ms == 0 {
             // The wait counts against the default timeout, too.
             header.timeout_ms = self.node.default_timeout().as_millis() as u32;
         }
+        let flow = (!is_own && !header.is_command).then_some(origin.flow);
         let new = NewRequest {
             caller,
             header,
             request,
             since,
-            is_from_frontend,
+            flow,
         };
         let Some(demand) = demand else {
             return self.begin(new);
@@ -298,6 +333,8 @@ impl Driver {
             operation: None,
             since: Instant::now(),
             permit: None,
+            read: None,
+            reads_access_table: false,
         })
     }
 
@@ -308,15 +345,22 @@ impl Driver {
             mut header,
             request,
             since,
-            is_from_frontend,
+            flow,
         } = new;
         // Values stay in memory until their clients have received them. So refuse a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
         let response_bytes_max = self.config.frontends.limits.response_memory_max();
-        header.uses_response_memory = is_from_frontend && is_get;
         let read_bytes = self.node.storage().read_bytes_in_use();
+        let reader = flow.filter(|_| is_get);
+        // The reserve applies early, because the memory may fill up during a prefetch.
+        let uses_reserve = read_bytes >= response_bytes_max / 2
+            && reader.is_some_and(|flow| self.pending.reads.is_light(flow));
+        header.uses_response_memory = reader.is_some() && !uses_reserve;
         let is_memory_full = header.uses_response_memory && read_bytes >= response_bytes_max;
+        if is_memory_full {
+            self.pending.reads.rejected = reader;
+        }
         if is_memory_full || !deduct_queue_time(&mut header, since.elapsed()) {
             // Nothing was done for this request.
             let refused = Answer::Refused(Refusal::Overloaded);
@@ -324,6 +368,17 @@ impl Driver {
             return;
         }
         self.input_when_ready(Input::Request(caller, header, request));
+        if let Some(flow) = reader {
+            let after = self.node.storage().read_bytes_in_use();
+            let min = usize::from(uses_reserve) * RESERVE_READ_BYTES_MIN;
+            let bytes = after.saturating_sub(read_bytes).max(min);
+            if bytes > 0
+                && let Some(pending) = self.pending.requests.get_mut(&caller)
+            {
+                pending.read = Some((flow, bytes));
+                self.pending.reads.add(flow, bytes);
+            }
+        }
     }
 
     pub(super) fn answer(&mut self, caller: Caller, mut answer: Answer) {
@@ -331,9 +386,7 @@ impl Driver {
             return;
         };
         if let Answer::Status(status) = &mut answer {
-            let is_member = |node| self.is_member(node);
-            let has_left = |node| self.node.was_in_a_layout(node);
-            status.non_members = gossip::non_members(&self.gossip_members, is_member, has_left);
+            status.non_members = self.non_members();
             status.non_members.extend(self.duplicate_processes());
         }
         if let Some(permit) = waiting.permit {
@@ -344,6 +397,9 @@ impl Driver {
         if let Some(operation) = waiting.operation {
             self.metrics.answered(operation, took, &answer);
         }
+        if waiting.reads_access_table {
+            self.pending.last_access_table.update(&answer);
+        }
         match waiting.answer_to {
             // The client may be gone.
             AnswerTo::Frontend { answer_to, .. } => drop(answer_to.send(answer)),
@@ -351,8 +407,15 @@ impl Driver {
                 connection,
                 request,
                 writes,
+                audit,
+                share,
             } => {
+                self.finish_audit(connection, audit, &answer);
                 let frame = Message::Answer(request, answer).encode();
+                if let Some(name) = share.as_ref().and_then(Share::credential) {
+                    let rates = &self.config.request_limits.rates;
+                    rates.charge_bytes(name, frame.len());
+                }
                 if let Err(refusal) = self.send_frame(connection, frame) {
                     let instead = if writes {
                         Answer::QuorumTimeout(OUTCOME_UNKNOWN)
@@ -379,10 +442,14 @@ mod tests {
                     connection: ConnectionId(connection),
                     request: RequestId(request),
                     writes: false,
+                    audit: None,
+                    share: None,
                 },
-                operation: None,
+                operation: Some(Operation::of(&Request::Describe)),
                 since: Instant::now(),
                 permit: None,
+                read: None,
+                reads_access_table: false,
             })
         };
         let first = begin(1, 1);

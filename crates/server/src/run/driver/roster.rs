@@ -75,6 +75,7 @@ impl Driver {
             self.metrics.add_peers(self.peers.values());
             self.config.roster.send_replace(roster);
         }
+        self.check_departure();
         self.update_readiness();
     }
 
@@ -120,9 +121,10 @@ impl Driver {
     /// with all others, losing one of them does not make it unready.
     pub(super) fn update_readiness(&mut self) {
         self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
-        let awaited = self.awaited();
+        let departed = self.departure.not_ready();
+        let awaited = departed.clone().or_else(|| self.awaited());
         self.node.set_awaited(awaited);
-        let ready = self.node.ready();
+        let ready = departed.map_or_else(|| self.node.ready(), Err);
         self.is_starting &= ready.is_err();
         self.readiness.set(ready);
     }

@@ -21,6 +21,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::clients::ClientLimits;
 use super::gossip::{GossipTransport, LocalInfo};
 use crate::run::access::Access;
 use crate::run::event::{ConnectionId, Direction, Event, Events};
@@ -294,14 +295,22 @@ pub(crate) async fn accept(
     redials: Redials,
     transport: GossipTransport,
     access: Access,
+    mut clients: ClientLimits,
     readers: UnboundedSender<Reader>,
 ) {
     while let Some(connection) = acceptor.accept().await {
         let id = events.next_connection_id();
         let (sender, receiver) = connection.split();
-        if let Identity::Node(peer) = sender.peer() {
-            redials.notify(NodeId(*peer));
-        }
+        let client = match sender.peer() {
+            Identity::Node(peer) => {
+                redials.notify(NodeId(*peer));
+                None
+            }
+            Identity::Client(name) => match clients.admit(name, &sender) {
+                None => continue,
+                admitted => admitted,
+            },
+        };
         let direction = Direction::Accepted(sender.peer().clone());
         events.push(Event::Opened(id, direction, sender.clone()));
         let (events, transport, access) = (events.clone(), transport.clone(), access.clone());
@@ -309,7 +318,10 @@ pub(crate) async fn accept(
             if let Identity::Client(name) = sender.peer() {
                 access.refresh_for_client(name).await;
             }
-            read(&events, &transport, id, sender, receiver).await
+            match client {
+                Some(client) => client.read(&events, id, receiver).await,
+                None => read(&events, &transport, id, sender, receiver).await,
+            }
         });
         if readers.send(reader).is_err() {
             return;

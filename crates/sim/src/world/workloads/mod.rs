@@ -248,8 +248,21 @@ impl<T> Log<T> {
         op: T,
         request: Request,
     ) -> u64 {
+        self.send_with(world, node, within(timeout_ms), key, op, request)
+    }
+
+    /// Like [`Log::send`], with a header that has the timeout.
+    pub(super) fn send_with(
+        &mut self,
+        world: &mut World,
+        node: usize,
+        header: Header,
+        key: String,
+        op: T,
+        request: Request,
+    ) -> u64 {
         let caller = self.callers + self.sent.len() as u64;
-        let end = world.now + patience_us(timeout_ms) + 2 * world.late_us;
+        let end = world.now + patience_us(header.timeout_ms) + 2 * world.late_us;
         self.sent.push(Sent {
             key,
             op,
@@ -260,7 +273,7 @@ impl<T> Log<T> {
                 None => Outcome::Fail,
             },
         });
-        world.ask(node, caller, within(timeout_ms), request);
+        world.ask(node, caller, header, request);
         end
     }
 

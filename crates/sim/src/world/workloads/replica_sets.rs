@@ -6,7 +6,7 @@
 //! - No node applies an alteration that makes the quorum of a bucket impossible (rule A6).
 //! - At rest, descriptions show the present replication (rule A3), and no acknowledged put is lost.
 
-use quorate_protocol::{Action, BucketDescription, BucketEntry, Value};
+use quorate_protocol::{Action, BucketDescription, BucketEntry, Principal, Value};
 use quorate_ring::{Alteration, Replication};
 
 use super::regions::{HOME, region_of};
@@ -85,6 +85,7 @@ impl Bucket {
             nodes: newest.nodes().to_vec(),
             dead: BTreeSet::new(),
             accept_loss: false,
+            override_buckets: false,
             level: None,
             alterations: vec![Alteration { set, to }],
         })))
@@ -173,8 +174,16 @@ impl Workload for ReplicaSets {
         let node = self.rng.random_range(0..world.slots.len());
         let name = format!("new-{sent}");
         if let Some((op, request)) = self.draw(world, node, &name) {
-            self.log
-                .send(world, node, TIMEOUT_MS_MAX, name, op, request);
+            // The client is a tenant with quotas, except when it names a set.
+            let mut header = within(TIMEOUT_MS_MAX);
+            if !matches!(&op, Op::Create { asked, .. } if asked.replica_set.is_some()) {
+                header.principals.push(Principal {
+                    name: "tenant".to_owned(),
+                    buckets: vec!["new-*".to_owned()],
+                    is_operator: false,
+                });
+            }
+            self.log.send_with(world, node, header, name, op, request);
         }
     }
 

@@ -6,6 +6,14 @@ use quorate_protocol::*;
 use super::{entry, node_status, text};
 use crate::common::{layouts, maintenance};
 
+fn revocations() -> Box<Revocations> {
+    let mut all = Revocations::default();
+    all.revoke_node(quorate_ring::NodeId(5), 2_000_000);
+    all.revoke_client("cli", 1);
+    all.revoke_token("0a1b".to_owned());
+    Box::new(all)
+}
+
 fn missing(replicas: u32, answered: u32) -> Vec<RegionReplicas> {
     vec![RegionReplicas {
         region: "ap".to_owned(),
@@ -316,6 +324,8 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("repair", Request::Repair(Repair { partition: 255 })),
         ("apply", Request::Apply(Box::new(layouts::some_apply()))),
         ("layouts", Request::Layouts),
+        ("revocations", Request::Revocations),
+        ("revoke", Request::Revoke(revocations())),
         ("set-throttle", Request::SetThrottle(Some(1 << 20))),
         ("pull", of_node(NotifyAction::LongPoll(poll()))),
         (
@@ -518,6 +528,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         ),
         ("repaired", Answer::Repaired(maintenance::some_repaired())),
         ("applied", Answer::Applied(2)),
+        ("revoked", Answer::Revocations(revocations())),
         ("throttle", Answer::Throttle(layouts::some_throttle())),
         (
             "layouts",

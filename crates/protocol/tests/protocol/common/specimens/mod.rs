@@ -61,7 +61,11 @@ fn header() -> Header {
         }),
         session: Some(vec![Bytes::from_static(&[4, 5])]),
         is_command: true,
-        limited_to: vec![text("cart*")],
+        principals: vec![Principal {
+            name: text("shop"),
+            buckets: vec![text("cart*")],
+            is_operator: true,
+        }],
         uses_response_memory: false,
     }
 }
@@ -125,6 +129,11 @@ fn node_status() -> NodeStatus {
                 bucket: text("b"),
                 took_us: 600_000,
                 reason: text("why"),
+            }],
+            offenders: vec![quorate_protocol::Offender {
+                client: text("shop"),
+                limit: text("connections"),
+                count: 3,
             }],
             redis: None,
             overload: None,

@@ -47,6 +47,7 @@ fn next_layout(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayout {
         nodes,
         dead: BTreeSet::new(),
         accept_loss: false,
+        override_buckets: false,
         level: None,
         alterations: Vec::new(),
     }

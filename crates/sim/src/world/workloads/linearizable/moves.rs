@@ -83,6 +83,7 @@ impl Change {
             nodes: self.members.iter().map(spec).collect(),
             dead: self.zombie.iter().map(|i| NodeId(*i as u64)).collect(),
             accept_loss: false,
+            override_buckets: false,
             level: None,
             alterations: Vec::new(),
         };

@@ -146,6 +146,7 @@ Any node answers these requests.
         quorate_protocol::SlowReport,
         quorate_protocol::Traffic,
         quorate_protocol::RedisTraffic,
+        quorate_protocol::Offender,
         quorate_protocol::Overload,
         quorate_protocol::RedisRefusal,
     )),

@@ -1,0 +1,330 @@
+//! The audit log: who did what, from where, and with which outcome.
+//!
+//! It has administrative requests, and authentication and authorization failures. All lines have
+//! the target [`TARGET`] and [bounded](bounded()) fields. Failures are rate-limited per process,
+//! because a process has one log. A request that may have changed something is always logged.
+
+mod operation;
+mod throttle;
+
+use std::fmt::{self, Display, Write as _};
+use std::net::{IpAddr, SocketAddr};
+
+use quorate_protocol::{Answer, Refusal, Request};
+
+use self::operation::Operation;
+pub use self::throttle::flush;
+use crate::table::Denied;
+
+/// The `tracing` target of the audit log.
+pub const TARGET: &str = "quorate_audit";
+
+/// The maximum size of a field after escaping.
+const FIELD_BYTES_MAX: usize = 512;
+
+/// The protocol over which a client is connected.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Protocol {
+    /// The HTTP API.
+    Http,
+    /// The Redis frontend.
+    Redis,
+    /// The protocol of nodes and of the Rust client.
+    Quic,
+}
+
+impl Protocol {
+    fn name(self) -> &'static str {
+        match self {
+            Protocol::Http => "http",
+            Protocol::Redis => "redis",
+            Protocol::Quic => "quic",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Outcome {
+    Ok,
+    /// The request may have taken effect.
+    Unknown,
+    /// The request was authorized, but changed nothing.
+    Rejected,
+    Forbidden,
+    Unauthenticated,
+}
+
+impl Outcome {
+    fn name(self) -> &'static str {
+        match self {
+            Outcome::Ok => "ok",
+            Outcome::Unknown => "unknown",
+            Outcome::Rejected => "rejected",
+            Outcome::Forbidden => "forbidden",
+            Outcome::Unauthenticated => "unauthenticated",
+        }
+    }
+}
+
+/// The sender of a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Actor<'a> {
+    /// The verified name of its credential. Never a token, or a name that the client only claims.
+    pub credential: Option<&'a str>,
+    /// The remote address of its connection.
+    pub address: Option<IpAddr>,
+    /// How it is connected.
+    pub protocol: Protocol,
+}
+
+impl<'a> Actor<'a> {
+    /// A QUIC peer whose certificate has this name.
+    #[must_use]
+    pub fn quic(name: &'a str, address: SocketAddr) -> Self {
+        Actor {
+            credential: Some(name),
+            address: Some(address.ip()),
+            protocol: Protocol::Quic,
+        }
+    }
+
+    /// Logs that the actor has no valid credential.
+    pub fn authentication_failed(self, reason: &dyn Display) {
+        let operation = Operation::new("authenticate");
+        self.log(None, &operation, Outcome::Unauthenticated, Some(reason));
+    }
+
+    /// Logs that the actor's credential is unknown, revoked or expired.
+    pub fn credential_denied(self, denied: &Denied) {
+        let credential = match denied {
+            // The credential was not checked.
+            Denied::NotLoaded => return,
+            Denied::Unknown => self.credential,
+            Denied::Revoked(name, _) | Denied::Expired(name, _) => Some(name.as_str()),
+        };
+        let actor = Actor {
+            credential,
+            address: self.address,
+            protocol: self.protocol,
+        };
+        actor.authentication_failed(&format_args!("invalid credential: {denied}"));
+    }
+
+    /// Logs that the actor may not perform an action.
+    pub fn authorization_failed(self, action: &'static str, reason: &dyn Display) {
+        let operation = Operation::new(action);
+        self.log(None, &operation, Outcome::Forbidden, Some(reason));
+    }
+
+    /// Logs a request that was rejected before it began, if it was forbidden or administrative.
+    pub fn request_rejected(self, request: &Request, refusal: &Refusal) {
+        let outcome = outcome_of(refusal);
+        if outcome == Outcome::Forbidden || operation::is_administrative(request) {
+            self.log(None, &Operation::of(request), outcome, Some(refusal));
+        }
+    }
+
+    /// Begins the entry of an authorized request. Returns `None` unless it is administrative.
+    #[inline]
+    #[must_use]
+    pub fn begin(self, request: &Request) -> Option<Entry> {
+        operation::is_administrative(request).then(|| self.entry(Operation::all_of(request)))
+    }
+
+    /// Begins the entry of an administrative action that is not a [`Request`].
+    #[must_use]
+    pub fn begin_action(self, action: &'static str) -> Entry {
+        self.entry(vec![Operation::new(action)])
+    }
+
+    fn entry(self, operations: Vec<Operation>) -> Entry {
+        Entry(Box::new(EntryFields {
+            credential: self.credential.map(str::to_owned),
+            on_behalf_of: None,
+            address: self.address,
+            protocol: self.protocol,
+            operations,
+        }))
+    }
+
+    fn log(
+        self,
+        on_behalf_of: Option<&str>,
+        operation: &Operation,
+        outcome: Outcome,
+        reason: Option<&dyn Display>,
+    ) {
+        let is_failure = !matches!(outcome, Outcome::Ok | Outcome::Unknown);
+        if is_failure && !throttle::allows(self, outcome) {
+            return;
+        }
+        let message = match outcome {
+            Outcome::Ok | Outcome::Unknown | Outcome::Rejected => "administrative request",
+            Outcome::Forbidden => "authorization failed",
+            Outcome::Unauthenticated => "authentication failed",
+        };
+        // The level of an event must be a constant.
+        macro_rules! log_at {
+            ($level:expr) => {
+                tracing::event!(
+                    target: TARGET,
+                    $level,
+                    credential = self.credential.map(bounded),
+                    on_behalf_of = on_behalf_of,
+                    address = self.address.map(tracing::field::display),
+                    protocol = self.protocol.name(),
+                    action = operation.action,
+                    resource = operation.resource.as_deref(),
+                    detail = operation.detail.as_deref(),
+                    outcome = outcome.name(),
+                    reason = reason.map(bounded),
+                    "{}",
+                    message
+                )
+            };
+        }
+        if matches!(outcome, Outcome::Forbidden | Outcome::Unauthenticated) {
+            log_at!(tracing::Level::WARN);
+        } else {
+            log_at!(tracing::Level::INFO);
+        }
+    }
+}
+
+/// Logs that a QUIC peer did not complete its handshake, or was rejected in it.
+pub fn handshake_failed(address: SocketAddr, reason: &str) {
+    let actor = Actor {
+        credential: None,
+        address: Some(address.ip()),
+        protocol: Protocol::Quic,
+    };
+    let operation = Operation::new("handshake");
+    actor.log(None, &operation, Outcome::Unauthenticated, Some(&reason));
+}
+
+fn outcome_of(refusal: &Refusal) -> Outcome {
+    match refusal {
+        Refusal::NotAllowed(_) => Outcome::Forbidden,
+        _ => Outcome::Rejected,
+    }
+}
+
+/// An administrative request in progress. Dropping it unfinished logs the outcome `unknown`, so a
+/// client cannot hide a request by disconnecting.
+#[derive(Debug)]
+pub struct Entry(Box<EntryFields>);
+
+#[derive(Debug)]
+struct EntryFields {
+    credential: Option<String>,
+    on_behalf_of: Option<String>,
+    address: Option<IpAddr>,
+    protocol: Protocol,
+    /// Empty once they are logged.
+    operations: Vec<Operation>,
+}
+
+impl Entry {
+    /// Adds the name of the token for which a gateway claims to act.
+    pub fn set_end_user(&mut self, name: Option<&str>) {
+        self.0.on_behalf_of = name.map(bounded);
+    }
+
+    /// If the request writes the access table, adds a line for each credential that differs from
+    /// the `stored` versions of the table.
+    pub fn add_credential_changes(&mut self, request: &Request, stored: &[impl AsRef<[u8]>]) {
+        let changes = operation::credential_changes(request, stored);
+        self.0.operations.extend(changes);
+    }
+
+    /// Logs the request with the outcome that its response shows.
+    pub fn finish(mut self, answer: &Answer) {
+        match answer {
+            Answer::Explained(explained) => match explained.answer() {
+                Ok(answer) => self.finish(&answer),
+                Err(error) => self.log(Outcome::Unknown, Some(&error)),
+            },
+            Answer::Refused(refusal) => self.log(outcome_of(refusal), Some(refusal)),
+            Answer::QuorumTimeout(timeout) => self.log(Outcome::Unknown, Some(timeout)),
+            Answer::Repaired(repaired) if !repaired.unfinished.is_empty() => {
+                self.log(Outcome::Unknown, Some(&repaired.unfinished[0]));
+            }
+            _ => self.log(Outcome::Ok, None),
+        }
+    }
+
+    /// Logs the action as rejected with this error, or as successful if there is none.
+    pub fn finish_action(mut self, error: Option<impl Display>) {
+        match error {
+            Some(error) => self.log(Outcome::Rejected, Some(&error)),
+            None => self.log(Outcome::Ok, None),
+        }
+    }
+
+    fn log(&mut self, outcome: Outcome, reason: Option<&dyn Display>) {
+        let operations = std::mem::take(&mut self.0.operations);
+        let actor = Actor {
+            credential: self.0.credential.as_deref(),
+            address: self.0.address,
+            protocol: self.0.protocol,
+        };
+        for operation in &operations {
+            actor.log(self.0.on_behalf_of.as_deref(), operation, outcome, reason);
+        }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        let reason = "no response: the client disconnected or gave up, or the server stopped";
+        self.log(Outcome::Unknown, Some(&reason));
+    }
+}
+
+/// Truncates untrusted text for a log field, to 512 bytes after escaping and a final `…`. Log the
+/// result as a string, not with `%`, so that it is quoted and escaped.
+#[must_use]
+pub fn bounded(text: impl Display) -> String {
+    let mut field = BoundedField {
+        text: String::new(),
+        bytes_left: FIELD_BYTES_MAX,
+    };
+    if write!(field, "{text}").is_err() {
+        field.text.push('…');
+    }
+    field.text
+}
+
+struct BoundedField {
+    text: String,
+    bytes_left: usize,
+}
+
+impl fmt::Write for BoundedField {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        for c in text.chars() {
+            let json_bytes = if c.is_control() { 6 } else { c.len_utf8() };
+            let bytes = c.escape_debug().len().max(json_bytes);
+            self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or(fmt::Error)?;
+            self.text.push(c);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_are_bounded_after_escaping() {
+        assert_eq!(bounded("carts"), "carts");
+        for unit in ["x", "\0", "\n", "\"", "é", "\u{202e}", "\u{10ffff}"] {
+            let field = bounded(unit.repeat(10_000));
+            assert!(field.starts_with(unit) && field.ends_with('…'));
+            for escaped in [format!("{field:?}"), serde_json::to_string(&field).unwrap()] {
+                assert!(escaped.len() <= FIELD_BYTES_MAX + 5, "{escaped}");
+            }
+        }
+    }
+}

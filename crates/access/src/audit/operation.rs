@@ -1,0 +1,237 @@
+//! Describes requests for the audit log. Keys and values of clients never appear.
+
+use std::fmt::Display;
+
+use quorate_protocol::{
+    Action, ApplyLayout, BucketAction, CLUSTER_BUCKET, KeyWrite, RESERVED_PREFIX, Request,
+};
+use serde_json::{Value as Json, json};
+
+use super::bounded;
+use crate::ACCESS_KEY;
+use crate::table::{AccessTable, Credential};
+
+/// What one line of the audit log is about.
+#[derive(Debug)]
+pub(super) struct Operation {
+    pub(super) action: &'static str,
+    pub(super) resource: Option<String>,
+    pub(super) detail: Option<String>,
+}
+
+/// Whether a request changes the cluster or a bucket.
+#[inline]
+pub(super) fn is_administrative(request: &Request) -> bool {
+    match request {
+        Request::Write(_) => reserved_keys(request).next().is_some(),
+        Request::Bucket(request) => !matches!(request.action, BucketAction::Show),
+        Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) | Request::Revoke(_) => {
+            true
+        }
+        Request::Get(_)
+        | Request::List(_)
+        | Request::Notify(_)
+        | Request::Describe
+        | Request::Buckets
+        | Request::Status
+        | Request::Revocations
+        | Request::Layouts => false,
+    }
+}
+
+/// The writes of a request to the cluster's metadata.
+fn reserved_keys(request: &Request) -> impl Iterator<Item = &KeyWrite> {
+    let keys: &[KeyWrite] = match request {
+        Request::Write(write) => &write.keys,
+        _ => &[],
+    };
+    keys.iter()
+        .filter(|key| key.bucket.starts_with(RESERVED_PREFIX))
+}
+
+impl Operation {
+    pub(super) fn new(action: &'static str) -> Self {
+        Operation {
+            action,
+            resource: None,
+            detail: None,
+        }
+    }
+
+    fn on(mut self, resource: impl Display) -> Self {
+        self.resource = Some(bounded(resource));
+        self
+    }
+
+    /// Adds the members of a JSON object that are not null.
+    fn with(mut self, mut detail: Json) -> Self {
+        if let Json::Object(members) = &mut detail {
+            members.retain(|_, value| !value.is_null());
+        }
+        self.detail = Some(bounded(detail));
+        self
+    }
+
+    /// All operations of an administrative request.
+    pub(super) fn all_of(request: &Request) -> Vec<Self> {
+        match request {
+            Request::Write(_) => reserved_keys(request).map(Self::of_metadata).collect(),
+            _ => vec![Self::of(request)],
+        }
+    }
+
+    /// The first operation of any request.
+    pub(super) fn of(request: &Request) -> Self {
+        match request {
+            Request::Bucket(request) => Self::of_bucket(&request.action).on(&request.bucket),
+            Request::Repair(repair) => Self::new("partition.repair").on(repair.partition),
+            Request::Apply(layout) => Self::of_layout(layout),
+            Request::SetThrottle(rate) => {
+                Self::new("throttle.set").with(json!({ "bytes_per_second": rate }))
+            }
+            Request::Revoke(revocations) => Self::new("certificate.revoke").on(revocations),
+            Request::Write(write) => match (reserved_keys(request).next(), write.keys.first()) {
+                (Some(key), _) => Self::of_metadata(key),
+                (None, Some(key)) => Self::new("write").on(&key.bucket),
+                (None, None) => Self::new("write"),
+            },
+            _ => Operation {
+                resource: request.buckets().next().map(bounded),
+                ..Self::new(request.name())
+            },
+        }
+    }
+
+    fn of_bucket(action: &BucketAction) -> Self {
+        match action {
+            BucketAction::Show => Self::new("bucket.show"),
+            BucketAction::Create(changes) => Self::new("bucket.create").with(json!(changes)),
+            BucketAction::Restore(changes) => Self::new("bucket.restore").with(json!(changes)),
+            BucketAction::Set(changes) => Self::new("bucket.set").with(json!(changes)),
+            BucketAction::Update(changes) => Self::new("bucket.update").with(json!(changes)),
+            BucketAction::AutoCreateDatabase => Self::new("bucket.create"),
+            BucketAction::Drop => Self::new("bucket.drop"),
+            BucketAction::Clear => Self::new("bucket.clear"),
+        }
+    }
+
+    fn of_layout(layout: &ApplyLayout) -> Self {
+        let detail = json!({
+            "accept_loss": layout.accept_loss,
+            "alterations": layout.alterations.len(),
+            "dead": layout.dead,
+            "level": layout.level,
+            "override_buckets": layout.override_buckets,
+            // Members are sorted by name, so truncation affects this list first.
+            "target_nodes": Vec::from_iter(layout.nodes.iter().map(|node| &node.name)),
+        });
+        Self::new("layout.apply").on(layout.version).with(detail)
+    }
+
+    fn of_metadata(key: &KeyWrite) -> Self {
+        let action = match key.action {
+            Action::Delete => "metadata.delete",
+            _ => "metadata.write",
+        };
+        Self::new(action).on(format_args!("{}/{}", key.bucket, key.key))
+    }
+
+    fn of_credential(action: &'static str, credential: &Credential) -> Self {
+        let Credential {
+            kind,
+            grant,
+            expires_s,
+            ..
+        } = credential;
+        // The buckets come last, because a long list must not displace the roles.
+        let detail = json!({
+            "expires_s": expires_s,
+            "kind": kind,
+            "roles": grant.roles,
+            "scope": (!grant.buckets.is_empty()).then_some(&grant.buckets),
+        });
+        Self::new(action).on(&credential.name).with(detail)
+    }
+}
+
+/// The differences between the `stored` versions of the access table and what a request writes.
+pub(super) fn credential_changes(request: &Request, stored: &[impl AsRef<[u8]>]) -> Vec<Operation> {
+    let is_table = |key: &&KeyWrite| key.bucket == CLUSTER_BUCKET && key.key == ACCESS_KEY;
+    let new = match reserved_keys(request).find(is_table).map(|key| &key.action) {
+        Some(Action::Put(values)) => merged(values.iter().map(|new| &new.value.data)),
+        Some(Action::Delete) => AccessTable::default(),
+        _ => return Vec::new(),
+    };
+    differences(&merged(stored.iter()), &new)
+}
+
+fn merged(versions: impl Iterator<Item = impl AsRef<[u8]>>) -> AccessTable {
+    let mut table = AccessTable::default();
+    for version in versions {
+        table.merge(AccessTable::decode(version.as_ref()).unwrap_or_default());
+    }
+    table
+}
+
+fn differences(old: &AccessTable, new: &AccessTable) -> Vec<Operation> {
+    let (old, new) = (old.entries(), new.entries());
+    let changed = new.iter().filter_map(|(key, credential)| {
+        let action = match old.get(key) {
+            Some(before) if before == credential => return None,
+            _ if credential.revoked_s.is_some() => "credential.revoke",
+            Some(before) if before.revoked_s.is_none() => "credential.update",
+            _ => "credential.create",
+        };
+        Some(Operation::of_credential(action, credential))
+    });
+    let removed = old.iter().filter(|(key, _)| !new.contains_key(*key));
+    let removed = removed.map(|(_, old)| Operation::of_credential("credential.remove", old));
+    changed.chain(removed).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{Options, Write};
+
+    use super::*;
+    use crate::Grant;
+
+    fn names(operations: Vec<Operation>) -> Vec<String> {
+        let name = |one: Operation| format!("{} {}", one.action, one.resource.unwrap());
+        operations.into_iter().map(name).collect()
+    }
+
+    #[test]
+    fn only_writes_of_metadata_are_administrative() {
+        let delete = |buckets: &[&str]| {
+            let delete = |bucket: &&str| KeyWrite::new(*bucket, "k", Action::Delete);
+            Request::Write(Write {
+                keys: buckets.iter().map(delete).collect(),
+                options: Options::default(),
+            })
+        };
+        assert!(!is_administrative(&delete(&["b"])));
+        let mixed = delete(&["b", CLUSTER_BUCKET]);
+        assert!(is_administrative(&mixed));
+        assert_eq!(
+            names(Operation::all_of(&mixed)),
+            ["metadata.delete quorate.cluster/k"]
+        );
+    }
+
+    #[test]
+    fn a_replaced_token_is_noticed_although_its_entry_looks_the_same() {
+        let [old, new] = [1, 2].map(|random| {
+            let mut table = AccessTable::default();
+            table
+                .add_token("shop", Grant::default(), 0, None, [random; 32])
+                .unwrap();
+            table
+        });
+        assert!(differences(&old, &old).is_empty());
+        assert_eq!(
+            names(differences(&old, &new)),
+            ["credential.create shop", "credential.remove shop"]
+        );
+    }
+}

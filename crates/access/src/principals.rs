@@ -1,0 +1,111 @@
+//! Delegation: passes a credential on in the request header. A proxy hop can only add limits.
+
+use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, Refusal, Request};
+
+use crate::role::Role;
+use crate::table::Credential;
+
+/// The bounds for the principal that a gateway asserts. Its name appears in logs and in the status.
+const NAME_BYTES_MAX: usize = 255;
+const PATTERNS_MAX: usize = 4096;
+
+impl Credential {
+    /// Checks that the credential allows a request, and appends it to [`Header::principals`].
+    ///
+    /// Only a credential that may read the access table can be a gateway that checks tokens. For
+    /// all others, this discards the principals and `is_command` that the client has sent.
+    ///
+    /// # Errors
+    /// As [`Credential::check`], and [`Refusal::Malformed`] for an invalid principal.
+    pub fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
+        self.check(request)?;
+        let mut roles = self.grant.roles.iter();
+        if !roles.any(|role| role.includes(Role::Metrics)) {
+            header.is_command = false;
+            header.principals = Vec::new();
+        }
+        if header.principals.len() > 1 || !header.principals.iter().all(is_valid) {
+            return Err(Refusal::Malformed(format!(
+                "invalid principal: a gateway may name one credential, with a printable name and \
+                 at most {PATTERNS_MAX} bucket patterns"
+            )));
+        }
+        // Reads leave nothing behind that counts against a share.
+        if !matches!(request, Request::Get(_) | Request::List(_)) {
+            header.principals.push(self.principal());
+        }
+        Ok(())
+    }
+
+    fn principal(&self) -> Principal {
+        let mut buckets = Vec::from_iter(self.grant.buckets.iter().cloned().map(String::from));
+        if buckets.iter().any(|pattern| pattern == "*") {
+            buckets.clear();
+        }
+        Principal {
+            name: self.name.clone(),
+            buckets,
+            is_operator: self.is_operator(),
+        }
+    }
+}
+
+fn is_valid(Principal { name, buckets, .. }: &Principal) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_graphic())
+        && buckets.len() <= PATTERNS_MAX
+        && buckets.iter().all(|one| one.len() <= BUCKET_BYTES_MAX + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grant::Grant;
+    use crate::table::AccessTable;
+
+    /// The header after the credential `hop` has sent a request in the name of `claimed`.
+    fn authorized(role: Role, pattern: &str, claimed: &str) -> Result<Header, Refusal> {
+        let grant = Grant {
+            roles: [role].into(),
+            buckets: vec![pattern.parse().unwrap()],
+        };
+        let mut table = AccessTable::default();
+        let token = table.add_token("hop", grant, 1, None, [1; 32]).unwrap();
+        let mut header = Header {
+            is_command: true,
+            principals: vec![Principal {
+                name: claimed.to_owned(),
+                buckets: vec!["cart*".to_owned()],
+                is_operator: true,
+            }],
+            ..Header::default()
+        };
+        let hop = table.holder_of_token(&token, 1).unwrap();
+        hop.authorize(&mut header, &Request::Describe)?;
+        Ok(header)
+    }
+
+    #[test]
+    fn the_claims_of_an_ordinary_client_are_discarded() {
+        let header = authorized(Role::Write, "*", "shop").unwrap();
+        let own = Principal {
+            name: "hop".to_owned(),
+            ..Principal::default()
+        };
+        assert!(!header.is_command);
+        assert_eq!(header.principals, [own]);
+    }
+
+    #[test]
+    fn a_gateway_adds_its_limits_and_pays_if_it_has_any() {
+        for (pattern, payer) in [("*", "shop"), ("c*", "hop")] {
+            let header = authorized(Role::Metrics, pattern, "shop").unwrap();
+            assert_eq!(header.principals.len(), 2);
+            assert_eq!(header.end_user("hop"), Some("shop"));
+            assert_eq!(Principal::payer(&header.principals), Some(payer));
+        }
+        for invalid in ["", "a\nb", &"x".repeat(NAME_BYTES_MAX + 1)] {
+            assert!(authorized(Role::Metrics, "*", invalid).is_err());
+        }
+    }
+}

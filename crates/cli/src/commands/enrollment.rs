@@ -1,0 +1,104 @@
+//! Chooses the enrollment of a certificate that is no renewal: the lowest one that is not revoked.
+
+use std::time::Duration;
+
+use quorate_access::CredentialKind;
+use quorate_client::{Client, ClientConfig};
+use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, Revocations};
+use quorate_ring::NodeId;
+use quorate_trust::{Authority, Identity};
+
+use super::access;
+use crate::failure::Failure;
+
+/// The lifetime of the certificate that a command signs for itself. It cannot be revoked.
+const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// Connects as the holder of the CA key, who has all roles.
+pub(crate) async fn connect(
+    authority: &Authority,
+    addresses: &[String],
+) -> Result<Client, Failure> {
+    let own = Identity::Client(AUTHORITY_NAME.to_owned());
+    let issued = authority.issue(&own, AUTHORITY_LIFETIME);
+    let issued = issued.map_err(Failure::new)?;
+    let ca = authority.certificate_pem();
+    let config = ClientConfig::new(addresses, ca, issued.certificate_pem, issued.key_pem);
+    let client = Client::connect_for_command(config).await;
+    client.map_err(Failure::new)
+}
+
+/// The valid enrollment of a node or of `cli`. One reachable node is enough.
+pub(crate) async fn current(
+    authority: &Authority,
+    addresses: &[String],
+    identity: &Identity,
+) -> Result<u64, Failure> {
+    ask(&connect(authority, addresses).await?, identity).await
+}
+
+/// As [`current`], over an existing connection.
+pub(crate) async fn ask(client: &Client, identity: &Identity) -> Result<u64, Failure> {
+    let revoked = client.latest_revocations().await.map_err(Failure::new)?;
+    Ok(match identity {
+        Identity::Node(id) => revoked.node(NodeId(*id)),
+        Identity::Client(name) => revoked.client(name),
+    })
+}
+
+/// The enrollment of a node whose files are gone. Unless it is a member, its previous enrollment
+/// is revoked first, because it would become valid for the new member too.
+pub(crate) async fn for_new_volume(
+    authority: &Authority,
+    addresses: &[String],
+    node: NodeId,
+) -> Result<u64, Failure> {
+    let client = connect(authority, addresses).await?;
+    let known = client.layouts().await.map_err(Failure::new)?;
+    let revoked = client.latest_revocations().await.map_err(Failure::new)?;
+    let mut past_members = known.history.iter().flat_map(|past| &past.nodes);
+    if known.live.newest().node(node).is_some() || past_members.all(|past| past.id != node) {
+        return Ok(revoked.node(node));
+    }
+    let mut previous = Revocations::default();
+    previous.revoke_node(node, revoked.node(node).max(after_removal(&known)));
+    revoke_somewhere(&client, &previous).await?;
+    Ok(previous.node(node))
+}
+
+/// The enrollment of a client with an entry in the access table.
+pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failure> {
+    let (table, _) = access::read(&client.for_commands()).await?;
+    let revoked = client.latest_revocations().await.map_err(Failure::new)?;
+    // A restored table may be ahead of the nodes.
+    let mut previous = Revocations::default();
+    for old in table.all() {
+        if old.name == name && old.kind == CredentialKind::Certificate {
+            let is_revoked = old.revoked_s.is_some();
+            previous.revoke_client(name, old.enrollment.saturating_add(is_revoked.into()));
+        }
+    }
+    if !previous.without(&revoked).is_empty() {
+        revoke_somewhere(client, &previous).await?;
+    }
+    Ok(previous.client(name).max(revoked.client(name)))
+}
+
+/// An enrollment above those of all former members.
+pub(crate) fn after_removal(known: &KnownLayouts) -> u64 {
+    Revocations::enrollment_at(known.live.newest().version())
+}
+
+/// Succeeds if at least one node confirms.
+async fn revoke_somewhere(client: &Client, revoked: &Revocations) -> Result<(), Failure> {
+    let mut last = String::new();
+    for outcome in client.revoke(client.layout().nodes(), revoked).await {
+        match outcome.failure {
+            Some(why) => last = why,
+            None => return Ok(()),
+        }
+    }
+    Err(Failure::new(format!(
+        "cannot revoke the previous enrollment: {last}"
+    )))
+}

@@ -1,0 +1,148 @@
+//! Reads and extends the revocation lists of nodes. None of this needs a quorum.
+
+use std::time::Duration;
+
+use quorate_protocol::{Answer, Header, Request, Revocations};
+use quorate_ring::NodeSpec;
+use quorate_transport::{DialError, Endpoint, FindError};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::link::{NodeConnection, Transport};
+use crate::requests::unexpected;
+
+/// How long one node may take, including the handshake.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Whether a node has confirmed a revocation.
+#[derive(Clone, Debug)]
+pub struct RevokeOutcome {
+    /// The node's name.
+    pub node: String,
+    /// Why it has not confirmed. `None` if it has.
+    pub failure: Option<String>,
+}
+
+/// Why a node has not returned revocations.
+enum Failure {
+    /// The node has rejected this client as revoked.
+    Revoked(String),
+    /// The connection has ended before the response.
+    Closed(String),
+    Other(String),
+}
+
+#[doc(hidden)]
+impl Client {
+    /// The revocation list of one node.
+    ///
+    /// # Errors
+    ///
+    /// The errors of any request.
+    pub async fn revocations(&self) -> Result<Revocations, Error> {
+        match self.call(Request::Revocations, None).await? {
+            Answer::Revocations(all) => Ok(*all),
+            other => Err(unexpected(&other, false)),
+        }
+    }
+
+    /// The merged revocation lists of all reachable nodes.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::revocations`].
+    pub async fn latest_revocations(&self) -> Result<Revocations, Error> {
+        let mut all = self.revocations().await?;
+        let layout = self.layout();
+        let responses = self.ask_each(layout.nodes(), Request::Revocations).await;
+        for list in responses.into_iter().filter_map(|(_, list)| list.ok()) {
+            all.merge(&list);
+        }
+        Ok(all)
+    }
+
+    /// Sends revocations to each of these nodes. The outcomes are sorted by name.
+    pub async fn revoke(&self, nodes: &[NodeSpec], revoked: &Revocations) -> Vec<RevokeOutcome> {
+        let revokes_itself = self
+            .quic()
+            .is_some_and(|endpoint| endpoint.name().is_revoked(revoked));
+        let request = Request::Revoke(Box::new(revoked.clone()));
+        let mut outcomes = Vec::new();
+        for (node, response) in self.ask_each(nodes, request).await {
+            let failure = match response {
+                Ok(_) => None,
+                Err(Failure::Revoked(_)) if revokes_itself => None,
+                Err(Failure::Revoked(why) | Failure::Closed(why) | Failure::Other(why)) => {
+                    Some(why)
+                }
+            };
+            outcomes.push(RevokeOutcome { node, failure });
+        }
+        outcomes.sort_by(|a, b| a.node.cmp(&b.node));
+        outcomes
+    }
+
+    /// The message for users, if this client's certificate is revoked.
+    pub(crate) fn own_revocation(&self) -> Option<String> {
+        self.quic()?.own_revocation()
+    }
+
+    fn quic(&self) -> Option<&Endpoint> {
+        match &self.shared.transport {
+            Transport::Quic(endpoint) => Some(endpoint),
+            Transport::InProcess(_) => None,
+        }
+    }
+
+    /// Returns the name and the response of each node.
+    async fn ask_each(
+        &self,
+        nodes: &[NodeSpec],
+        request: Request,
+    ) -> Vec<(String, Result<Revocations, Failure>)> {
+        let Some(endpoint) = self.quic() else {
+            return Vec::new();
+        };
+        let mut tasks = JoinSet::new();
+        for node in nodes {
+            let (endpoint, node, request) = (endpoint.clone(), node.clone(), request.clone());
+            tasks.spawn(async move {
+                let mut response = ask(&endpoint, &node, &request).await;
+                // A client that revokes itself loses its connection.
+                if matches!(response, Err(Failure::Closed(_))) {
+                    response = ask(&endpoint, &node, &request).await;
+                }
+                (node.name, response)
+            });
+        }
+        tasks.join_all().await
+    }
+}
+
+/// Sends a request on a new connection.
+async fn ask(
+    endpoint: &Endpoint,
+    node: &NodeSpec,
+    request: &Request,
+) -> Result<Revocations, Failure> {
+    let exchange = Box::pin(async {
+        let found = endpoint.find(node.id.0, &node.quic, |_| None).await;
+        let connection = found.map_err(|error| match error {
+            FindError::Dial(DialError::Revoked { reason, .. }) => Failure::Revoked(reason),
+            FindError::Dial(DialError::Handshake { reason, .. }) => Failure::Closed(reason),
+            other => Failure::Other(other.to_string()),
+        })?;
+        let connection = NodeConnection::new(connection, endpoint);
+        let sent = connection.send(Header::default(), request.clone());
+        let mut sent = sent.map_err(|why| Failure::Closed(why.reason))?;
+        match sent.answer().await.map_err(Failure::Closed)? {
+            Answer::Revocations(all) => Ok(*all),
+            Answer::Refused(refusal) => Err(Failure::Other(refusal.to_string())),
+            other => Err(Failure::Other(unexpected(&other, false).to_string())),
+        }
+    });
+    let late = |_| Failure::Other(format!("no response within {RESPONSE_TIMEOUT:?}"));
+    timeout(RESPONSE_TIMEOUT, exchange).await.map_err(late)?
+}

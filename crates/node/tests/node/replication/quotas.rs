@@ -1,0 +1,91 @@
+//! Quotas for replica sets, and the validation of bucket properties.
+
+use quorate_protocol::{
+    Answer, BucketAction, BucketEntry, LIMITED_SETS_MAX, Properties, REPLICA_SETS_MAX, Refusal,
+    ReplicaReply, Request, RequestId,
+};
+
+use super::given;
+use crate::harness::*;
+
+/// Restores a bucket into a new replica set, by naming a region that does not exist.
+fn restore(name: &str) -> Request {
+    let changes = given(&format!("regions=here,x-{name}"));
+    bucket(name, BucketAction::Restore(changes))
+}
+
+fn restore_as(c: &mut Cluster, patterns: &str, name: &str) -> Answer {
+    let caller = c.ask_as(0, with_principals(&[patterns]), restore(name));
+    c.wait_for(caller)
+}
+
+#[test]
+fn a_tenant_exceeds_its_share_of_sets_neither_concurrently_nor_by_drops() {
+    let mut c = Cluster::of(3);
+    let ask = |i: usize| c.ask_as(0, with_principals(&["t*"]), restore(&format!("t{i}")));
+    let callers = Vec::from_iter((0..3 * LIMITED_SETS_MAX).map(ask));
+    let mut created = Vec::new();
+    for caller in callers {
+        if let Answer::Bucket(described) = c.wait_for(caller) {
+            created.push(described.name);
+        }
+    }
+    assert_eq!(created.len(), LIMITED_SETS_MAX);
+    let request = bucket(&created[0], BucketAction::Drop);
+    c.call_and_wait(0, request).bucket();
+    let why = restore_as(&mut c, "t*", "t-more").why(Refusal::Impossible);
+    assert_says(&why, "limit of 4 replica sets");
+    restore_as(&mut c, "shop*", "shop").bucket();
+}
+
+#[test]
+fn a_credential_for_all_buckets_leaves_a_share_of_sets() {
+    let mut c = Cluster::of(1);
+    for i in LIMITED_SETS_MAX..REPLICA_SETS_MAX {
+        restore_as(&mut c, "", &format!("b{i}")).bucket();
+    }
+    let why = restore_as(&mut c, "", "more").why(Refusal::Impossible);
+    assert_says(&why, "limit of 28 replica sets");
+    restore_as(&mut c, "shop*", "shop").bucket();
+}
+
+#[test]
+fn limits_reject_neither_merges_nor_replication() {
+    let mut c = Cluster::of(3);
+    let entry = |i: usize| BucketEntry {
+        generation: 1,
+        properties: Some(Properties {
+            set_name: Some(format!("set-{i}")),
+            ..Properties::default()
+        }),
+        is_explicit: true,
+        ..BucketEntry::implicit(&format!("t{i}"))
+    };
+    for at in 0..3 {
+        let table = ReplicaReply::Buckets(Some((0..=REPLICA_SETS_MAX).map(entry).collect()));
+        c.inject_reply(at, at, RequestId(7), table);
+        assert_eq!(c.nodes[at].inspect().buckets().len(), REPLICA_SETS_MAX + 1);
+    }
+    let write = put("k", "v").in_bucket(&format!("t{REPLICA_SETS_MAX}"));
+    assert!(c.call_as(0, with_principals(&["t*"]), write).is_written());
+}
+
+#[test]
+fn nodes_reject_properties_that_a_restore_could_not_read() {
+    let mut c = Cluster::of(1);
+    let regions = vec!["here".to_owned(), "x,".to_owned()];
+    for changes in [
+        properties(|p| p.max_siblings = Some(129)),
+        properties(|p| p.max_siblings = Some(0)),
+        properties(|p| p.group_by = Some("none".to_owned())),
+        properties(|p| p.group_by = Some("/".repeat(17))),
+        properties(|p| p.regions = Some(regions.clone())),
+        properties(|p| p.n = Some(0)),
+        properties(|p| p.n = Some(33)),
+    ] {
+        for action in [BucketAction::Set, BucketAction::Restore] {
+            let refusal = c.refused(0, bucket("new", action(changes.clone())));
+            assert_matches!(refusal, Refusal::Impossible(_));
+        }
+    }
+}

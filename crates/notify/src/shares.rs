@@ -1,0 +1,128 @@
+//! Total limits and per-credential shares for the backlogs of a node. Each topic has its own, so
+//! that watches cannot block pub/sub.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use quorate_protocol::Topic;
+
+/// One credential may use a quarter of each limit.
+const SHARES: usize = 4;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Resource {
+    Backlogs,
+    /// Waiting long polls. A poll counts once per bucket.
+    Polls,
+    /// Registrations of a listener with a backlog. They outlast their poll by some seconds.
+    Listeners,
+}
+
+impl Resource {
+    fn limit(self) -> usize {
+        match self {
+            Resource::Backlogs => 4_096,
+            Resource::Polls => 32_768,
+            Resource::Listeners => 65_536,
+        }
+    }
+}
+
+/// Only one thread uses these counters. They are atomic so that the backlogs are `Send`.
+#[derive(Debug, Default)]
+struct Usage {
+    /// By [`Topic`] and [`Resource`].
+    counts: [[AtomicUsize; 3]; 2],
+    bytes: AtomicUsize,
+}
+
+/// The usage of all credentials.
+#[derive(Debug, Default)]
+pub(crate) struct Shares {
+    total: Arc<Usage>,
+    anonymous: Arc<Usage>,
+    by_credential: BTreeMap<String, Arc<Usage>>,
+}
+
+/// Charges the resources of one request.
+pub(crate) struct Account {
+    own: Arc<Usage>,
+    total: Arc<Usage>,
+    has_share: bool,
+    /// Whether the share has prevented a lease.
+    pub(crate) is_exhausted: bool,
+}
+
+/// An amount of a resource. Dropping it releases the amount.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    /// The usage of the credential, and the total.
+    usages: [Arc<Usage>; 2],
+    topic: Topic,
+    resource: Resource,
+    amount: usize,
+}
+
+impl Usage {
+    fn count(&self, topic: Topic, resource: Resource) -> &AtomicUsize {
+        &self.counts[topic as usize][resource as usize]
+    }
+}
+
+impl Shares {
+    /// The account of a credential. Without one, only the total limits apply.
+    pub(crate) fn account(&mut self, credential: Option<&str>) -> Account {
+        let own = match credential {
+            Some(name) => Arc::clone(self.by_credential.entry(name.to_owned()).or_default()),
+            None => Arc::clone(&self.anonymous),
+        };
+        Account {
+            own,
+            total: Arc::clone(&self.total),
+            has_share: credential.is_some(),
+            is_exhausted: false,
+        }
+    }
+
+    /// Forgets the credentials without leases.
+    pub(crate) fn sweep(&mut self) {
+        self.by_credential
+            .retain(|_, usage| Arc::strong_count(usage) > 1);
+    }
+}
+
+impl Account {
+    /// Takes an amount, unless that exceeds the share or the total limit.
+    pub(crate) fn lease(&mut self, topic: Topic, of: Resource, amount: usize) -> Option<Lease> {
+        let (own, total) = (self.own.count(topic, of), self.total.count(topic, of));
+        self.is_exhausted = self.has_share && own.load(Relaxed) + amount > of.limit() / SHARES;
+        if self.is_exhausted || total.load(Relaxed) + amount > of.limit() {
+            return None;
+        }
+        own.fetch_add(amount, Relaxed);
+        total.fetch_add(amount, Relaxed);
+        Some(Lease {
+            usages: [Arc::clone(&self.own), Arc::clone(&self.total)],
+            topic,
+            resource: of,
+            amount,
+        })
+    }
+}
+
+impl Lease {
+    /// The size of the items in all backlogs of this lease's credential, in bytes.
+    pub(crate) fn owner_bytes(&self) -> &AtomicUsize {
+        &self.usages[0].bytes
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        for usage in &self.usages {
+            let count = usage.count(self.topic, self.resource);
+            count.fetch_sub(self.amount, Relaxed);
+        }
+    }
+}

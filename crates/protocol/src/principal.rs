@@ -1,0 +1,37 @@
+//! Principals: the credentials on whose behalf a request is made.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+
+/// An authenticated credential, with the facts that determine its share of cluster resources.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Principal {
+    /// The credential name.
+    pub name: String,
+    /// The [bucket patterns](crate::matches_bucket_pattern) to which it is limited. Empty if it
+    /// applies to all buckets.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub buckets: Vec<String>,
+    /// Whether it has the role `operator`.
+    pub is_operator: bool,
+}
+
+impl Principal {
+    /// Whether it is limited to some buckets.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        !self.buckets.is_empty()
+    }
+
+    /// The credential that is charged for a request with these
+    /// [principals](crate::Header::principals), usually that of the end user. A gateway that is
+    /// limited to some buckets may belong to a tenant, who could invent names. So it pays itself.
+    #[must_use]
+    pub fn payer(principals: &[Principal]) -> Option<&str> {
+        let limited = principals.iter().rfind(|one| one.is_limited());
+        limited.or(principals.first()).map(|one| one.name.as_str())
+    }
+}

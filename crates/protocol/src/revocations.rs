@@ -1,0 +1,176 @@
+//! The revocation list of a cluster, a state-based CRDT that only grows (decision 60).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crdts::{CvRDT as _, GSet};
+use quorate_ring::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The client name of the CA key's holder. It cannot be revoked.
+pub const AUTHORITY_NAME: &str = "authority";
+
+/// The revoked tokens and certificates.
+///
+/// The enrollments of each node and client are numbered from 0, and a renewal keeps the number. So
+/// the lowest valid number describes all revoked certificates of an identity.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Revocations {
+    nodes: BTreeMap<u64, u64>,
+    clients: BTreeMap<String, u64>,
+    /// The hashes of the tokens.
+    tokens: GSet<String>,
+}
+
+impl Revocations {
+    /// An enrollment above those of all nodes that enrolled before this layout version. Every node
+    /// computes the same number for a removal, however late it learns of it.
+    #[must_use]
+    pub fn enrollment_at(layout_version: u64) -> u64 {
+        // The gap leaves room for manual revocations.
+        layout_version.saturating_mul(1_000_000)
+    }
+
+    /// The lowest valid enrollment of a node.
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> u64 {
+        self.nodes.get(&id.0).copied().unwrap_or(0)
+    }
+
+    /// The lowest valid enrollment of a client.
+    #[must_use]
+    pub fn client(&self, name: &str) -> u64 {
+        let found = self.clients.get(name).filter(|_| name != AUTHORITY_NAME);
+        found.copied().unwrap_or(0)
+    }
+
+    /// The hashes of the revoked tokens.
+    #[must_use]
+    pub fn tokens(&self) -> &GSet<String> {
+        &self.tokens
+    }
+
+    /// The nodes with revoked enrollments, and their lowest valid ones.
+    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.nodes.iter().map(|(id, valid)| (NodeId(*id), *valid))
+    }
+
+    /// The clients with revoked enrollments, and their lowest valid ones.
+    pub fn clients(&self) -> impl Iterator<Item = (&str, u64)> {
+        let clients = self.clients.iter();
+        clients.map(|(name, valid)| (name.as_str(), *valid))
+    }
+
+    /// Revokes a node's enrollments below this number.
+    pub fn revoke_node(&mut self, id: NodeId, below: u64) {
+        if below > self.node(id) {
+            self.nodes.insert(id.0, below);
+        }
+    }
+
+    /// Revokes a client's enrollments below this number.
+    pub fn revoke_client(&mut self, name: &str, below: u64) {
+        if below > self.client(name) && name != AUTHORITY_NAME {
+            self.clients.insert(name.to_owned(), below);
+        }
+    }
+
+    /// Revokes the token with this hash.
+    pub fn revoke_token(&mut self, hash: String) {
+        self.tokens.insert(hash);
+    }
+
+    /// Adds the revocations of another list.
+    pub fn merge(&mut self, other: &Revocations) {
+        for (id, below) in other.nodes() {
+            self.revoke_node(id, below);
+        }
+        for (name, below) in other.clients() {
+            self.revoke_client(name, below);
+        }
+        self.tokens.merge(other.tokens.clone());
+    }
+
+    /// The revocations that `known` lacks.
+    #[must_use]
+    pub fn without(&self, known: &Revocations) -> Revocations {
+        let mut new = Revocations::default();
+        for (id, below) in self.nodes() {
+            if below > known.node(id) {
+                new.revoke_node(id, below);
+            }
+        }
+        for (name, below) in self.clients() {
+            if below > known.client(name) {
+                new.revoke_client(name, below);
+            }
+        }
+        for hash in self.tokens.read() {
+            if !known.tokens.contains(&hash) {
+                new.revoke_token(hash);
+            }
+        }
+        new
+    }
+
+    /// Only the revocations of nodes, which every client may know.
+    #[must_use]
+    pub fn of_nodes(&self) -> Revocations {
+        Revocations {
+            nodes: self.nodes.clone(),
+            ..Revocations::default()
+        }
+    }
+
+    /// The number of entries. This takes linear time.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.nodes.len() + self.clients.len() + self.tokens.read().len()
+    }
+
+    /// Whether nothing is revoked.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Revocations::default()
+    }
+}
+
+/// Names the first few entries, for logs.
+impl fmt::Display for Revocations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let nodes = self.nodes.keys().map(|id| format!("node {id}"));
+        let clients = self.clients.keys();
+        let clients = clients.map(|name| format!("certificate {name:.40}"));
+        let tokens = self.tokens.read().into_iter();
+        let tokens = tokens.map(|hash| format!("token #{hash:.8}"));
+        let first = Vec::from_iter(nodes.chain(clients).chain(tokens).take(4));
+        f.write_str(&first.join(", "))?;
+        match self.len() - first.len() {
+            0 => Ok(()),
+            more => write!(f, " and {more} more"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revocations_only_grow_and_never_cover_the_authority() {
+        let (mut old, mut new) = (Revocations::default(), Revocations::default());
+        old.revoke_node(NodeId(5), 1);
+        old.revoke_token("hash".to_owned());
+        new.revoke_node(NodeId(5), 2);
+        new.revoke_client("cli", 1);
+        new.clients.insert(AUTHORITY_NAME.to_owned(), 1);
+        assert_eq!(new.client(AUTHORITY_NAME), 0);
+        for order in [[&old, &new], [&new, &old]] {
+            let mut all = Revocations::default();
+            order.into_iter().for_each(|one| all.merge(one));
+            assert_eq!((all.node(NodeId(5)), all.client("cli")), (2, 1));
+            assert!(old.without(&all).is_empty() && new.without(&all).is_empty());
+            assert_eq!(all.without(&old).to_string(), "node 5, certificate cli");
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Connects the requests of QUIC clients to the audit log.
+
+use bytes::Bytes;
+use quorate_access::ACCESS_KEY;
+use quorate_access::audit::{Actor, Entry};
+use quorate_protocol::{Answer, CLUSTER_BUCKET, Header, KeyAnswer, KeyContent, Refusal, Request};
+use quorate_transport::Identity;
+
+use super::Driver;
+use crate::run::event::ConnectionId;
+
+/// The versions of the access table in the latest response of this node.
+///
+/// A client changes a credential by reading and replacing the whole table. Its write is compared
+/// with these versions, because the node's cache may lack the previous client's change.
+#[derive(Default)]
+pub(super) struct LastAccessTable(Vec<Bytes>);
+
+impl LastAccessTable {
+    pub(super) fn is_read_by(header: &Header, request: &Request) -> bool {
+        header.is_command && request.target() == Some((CLUSTER_BUCKET, ACCESS_KEY))
+    }
+
+    pub(super) fn update(&mut self, answer: &Answer) {
+        match answer.clone().of_key() {
+            Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => {
+                self.0 = siblings.into_iter().map(|found| found.value.data).collect();
+            }
+            Ok(KeyAnswer::Absent) => self.0.clear(),
+            _ => {}
+        }
+    }
+}
+
+impl Driver {
+    /// Begins the audit entry of an authorized request, if it is administrative.
+    pub(super) fn begin_audit(
+        &self,
+        actor: Actor<'_>,
+        header: &Header,
+        request: &Request,
+    ) -> Option<Entry> {
+        let mut entry = actor.begin(request)?;
+        entry.set_end_user(actor.credential.and_then(|name| header.end_user(name)));
+        entry.add_credential_changes(request, &self.pending.last_access_table.0);
+        Some(entry)
+    }
+
+    /// Logs the outcome of an administrative request, or that the core has forbidden a request.
+    pub(super) fn finish_audit(&self, id: ConnectionId, entry: Option<Entry>, answer: &Answer) {
+        if let Some(entry) = entry {
+            entry.finish(answer);
+        } else if let Answer::Refused(Refusal::NotAllowed(reason)) = answer
+            && let Some(link) = self.connections.get(id)
+            && let Identity::Client(name) = link.sender.peer()
+        {
+            Actor::quic(name, link.sender.remote_address()).authorization_failed("request", reason);
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The last steps of a decommission: a node that has left asks its peers to revoke it.
+//!
+//! *Invariant:* it asks only while it has no hints, and accepts no request that could create one.
+
+use std::time::{Duration, Instant};
+
+use quorate_protocol::{
+    Answer, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request, RequestId, Revocations,
+};
+
+use super::Driver;
+
+/// How long a node that has left still forwards requests, so that load balancers notice that it is
+/// not ready. The Kubernetes manifest needs 15 seconds.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+
+/// How often the node asks for its revocation.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How far this node has left its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Departure {
+    /// It is a member, or waits to join.
+    Enrolled,
+    /// Its last layout has retired. It forwards requests until this time.
+    Forwarding { until: Instant },
+    /// It rejects requests, and delivers its hints.
+    Draining { ask_at: Instant },
+    /// It is revoked. This is the message for users.
+    Removed(String),
+}
+
+impl Departure {
+    /// Why the node is not ready, if it has left.
+    pub(super) fn not_ready(&self) -> Option<String> {
+        match self {
+            Departure::Enrolled => None,
+            Departure::Removed(reason) => Some(reason.clone()),
+            _ => Some("it has left the cluster".to_owned()),
+        }
+    }
+
+    /// Why the node rejects a client's request, if it does.
+    pub(super) fn refusal(&self, request: &Request) -> Option<Refusal> {
+        match self {
+            Departure::Enrolled | Departure::Forwarding { .. } => None,
+            // Operators watch the remaining hints.
+            Departure::Draining { .. } => match request {
+                Request::Describe | Request::Status | Request::Layouts => None,
+                _ => Some(Refusal::Draining),
+            },
+            Departure::Removed(reason) => Some(Refusal::Recovering(reason.clone())),
+        }
+    }
+
+    /// The response that rejects a peer's message, if that could create a hint here too late.
+    pub(super) fn rejection(&self, message: &Message) -> Option<Message> {
+        if matches!(self, Departure::Enrolled | Departure::Forwarding { .. }) {
+            return None;
+        }
+        match message {
+            Message::Request(id, header, _) if header.forwarded => {
+                Some(Message::Answer(*id, Answer::Refused(Refusal::Draining)))
+            }
+            Message::Replica(id, _, ReplicaRequest::Merge(_)) => Some(Message::Reply(
+                *id,
+                ReplicaReply::Refused(Refusal::Draining),
+            )),
+            _ => None,
+        }
+    }
+}
+
+impl Driver {
+    /// Call this after a change of the roster, once a second, and while the node stops.
+    pub(super) fn check_departure(&mut self) {
+        self.revoke_dead_nodes();
+        let (now, endpoint) = (Instant::now(), &self.config.endpoint);
+        let revoke_below = self.enrollment_after_removal(self.config.id);
+        let revoke_below = revoke_below.filter(|below| endpoint.enrollment() < *below);
+        let next = match (endpoint.own_revocation(), &self.departure) {
+            (Some(reason), _) => Departure::Removed(reason),
+            _ if revoke_below.is_none() => Departure::Enrolled,
+            (_, Departure::Enrolled) if !self.is_starting => Departure::Forwarding {
+                until: now + GRACE_PERIOD,
+            },
+            (_, Departure::Forwarding { until }) if now < *until && !self.is_stopping => return,
+            (_, Departure::Draining { .. }) => self.departure.clone(),
+            _ => Departure::Draining { ask_at: now },
+        };
+        if next != self.departure {
+            self.enter(next);
+        }
+        if let Some(below) = revoke_below
+            && matches!(self.departure, Departure::Draining { ask_at } if ask_at <= now)
+            && self.node.in_flight() + self.node.parked() == 0
+            && !self.pending.admission.has_queued()
+            && self.node.pending_hints().is_empty()
+        {
+            self.departure = Departure::Draining {
+                ask_at: now + RETRY_INTERVAL,
+            };
+            let mut own = Revocations::default();
+            own.revoke_node(self.config.id, below);
+            let request = Request::Revoke(Box::new(own));
+            let frame = Message::Request(RequestId(0), Header::default(), request).encode();
+            for (_, id) in Vec::from_iter(self.connections.all_dialled()) {
+                let _ = self.send_frame(id, frame.clone());
+            }
+        }
+    }
+
+    fn enter(&mut self, next: Departure) {
+        let node = &self.config.name;
+        match &next {
+            Departure::Enrolled => tracing::info!(node, "this node is enrolled again"),
+            Departure::Forwarding { .. } => tracing::info!(node, "this node has left the cluster"),
+            Departure::Draining { .. } => {
+                tracing::info!(
+                    node,
+                    "this node will be revoked once its hints are delivered"
+                );
+            }
+            Departure::Removed(reason) => tracing::warn!(node, "{reason}"),
+        }
+        self.departure = next;
+        self.update_readiness();
+    }
+}

@@ -1,0 +1,316 @@
+//! The limits of QUIC clients: connections, buffers, requests and rates.
+//!
+//! They use the same [`Shares`] and [`Quotas`] as HTTP and Redis clients. A connection is charged
+//! to the name in its certificate, whether or not the access table accepts that name. Connections
+//! between nodes have none of these limits.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+use bytes::Bytes;
+use quorate_access::has_all_roles;
+use quorate_gateway::{Limits, Quotas, Share, Shares};
+use quorate_protocol::{Answer, Message, Refusal, request_bytes_max};
+use quorate_transport::{Budget, Buffer, INLINE_MAX, Receiver, Sender};
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::config::Checked;
+use crate::run::event::{ConnectionId, Event, Events};
+
+/// The receive window that every connection has, in bytes.
+pub(crate) const WINDOW_MIN: usize = 64 << 10;
+
+/// A response must leave this many times its size free, up to [`SPARE_BYTES_MAX`]. So small
+/// responses, such as rejections, still fit when large ones do not.
+const SPARE_FACTOR: usize = 256;
+const SPARE_BYTES_MAX: usize = 2 << 20;
+
+/// The small frames of one credential in the driver's queue, in bytes. Each counts
+/// [`FRAME_OVERHEAD`] more, which bounds how long the frames of others wait behind them.
+const QUEUED_BYTES_MAX: usize = 1 << 20;
+const FRAME_OVERHEAD: usize = 256;
+
+/// How many connections the operator's certificates get beyond their limit. A new one evicts the
+/// oldest, so commands work even if an application uses the same certificate.
+const OPERATOR_CONNECTIONS: usize = 16;
+
+const TOO_MANY: &str = "too many client connections; reuse clients, or raise quic_connections_max";
+
+/// The limits on requests, which the driver applies.
+pub(crate) struct RequestLimits {
+    pub(crate) rates: Arc<Quotas>,
+    /// The bytes of the pending requests.
+    pub(crate) pending: Arc<Shares>,
+    /// A request counts at least this many bytes, so `pending` also limits their number.
+    pub(crate) bytes_min: usize,
+}
+
+impl RequestLimits {
+    pub(crate) fn new(checked: &Checked) -> RequestLimits {
+        let limits = &checked.config.frontends.limits;
+        let responses = limits.response_memory_max();
+        let bytes = checked.sizes.requests.saturating_add(responses);
+        let bytes_min = bytes / limits.requests_max;
+        let largest = request_bytes_max(limits.value_bytes_max).max(bytes_min);
+        RequestLimits {
+            rates: Quotas::new(limits),
+            pending: limits.shares("concurrent requests", bytes, largest),
+            bytes_min,
+        }
+    }
+}
+
+/// Admits the connections of clients.
+pub(crate) struct ClientLimits {
+    limits: Limits,
+    connections: Arc<Shares>,
+    windows: Arc<Shares>,
+    requests: Arc<Shares>,
+    responses: Arc<Shares>,
+    /// See [`QUEUED_BYTES_MAX`].
+    queues: HashMap<Arc<str>, Weak<Semaphore>>,
+    /// See [`OPERATOR_CONNECTIONS`]. Dropping an entry closes its connection.
+    operators: VecDeque<oneshot::Sender<()>>,
+}
+
+impl ClientLimits {
+    pub(crate) fn new(checked: &Checked) -> ClientLimits {
+        let Checked { config, sizes, .. } = checked;
+        let limits = &config.frontends.limits;
+        let connections = config
+            .quic_connections_max
+            .unwrap_or(sizes.quic_connections);
+        let request_max = request_bytes_max(limits.value_bytes_max);
+        let response_max = limits.response_max() + 2 * SPARE_BYTES_MAX;
+        let requests = sizes.quic_buffers.max(limits.body_bytes_max);
+        let responses = sizes.quic_buffers.max(limits.response_bytes_max);
+        ClientLimits {
+            connections: limits.shares("connections", connections, 1),
+            windows: limits.shares("receive windows", sizes.quic_windows, 0),
+            requests: limits.shares("request memory", requests, request_max),
+            responses: limits.shares("response memory", responses, response_max),
+            queues: HashMap::new(),
+            operators: VecDeque::new(),
+            limits: limits.clone(),
+        }
+    }
+
+    /// Applies the limits to a new connection. Closes it and returns `None` if there are too many.
+    pub(crate) fn admit(&mut self, name: &str, sender: &Sender) -> Option<ClientConnection> {
+        let name = Arc::<str>::from(name);
+        let mut slot = self.connections.share_for(&name);
+        let mut evicted = None;
+        if !slot.grow(1) {
+            if !has_all_roles(&name) {
+                sender.close(TOO_MANY);
+                return None;
+            }
+            self.operators.retain(|open| !open.is_closed());
+            self.operators.truncate(OPERATOR_CONNECTIONS - 1);
+            let (open, closed) = oneshot::channel();
+            self.operators.push_front(open);
+            evicted = Some(closed);
+        }
+        // A window cannot be taken back. So it gets at most an eighth of what is left, and 16 MiB.
+        let mut window = self.windows.share_for(&name);
+        let mut sizes = (0..=8_u32).map(|doublings| WINDOW_MIN << doublings);
+        let extra = sizes.rfind(|&size| window.try_grow(size, 7 * size));
+        let memory = Arc::new(Memory {
+            received: Account::new(self.requests.share_for(&name)),
+            sent: Account::new(self.responses.share_for(&name)),
+            response_max: self.responses.credential_max() - 2 * SPARE_BYTES_MAX,
+            _window: window,
+        });
+        sender.set_budget(memory.clone(), WINDOW_MIN + extra.unwrap_or(0));
+        self.queues.retain(|_, queue| queue.strong_count() > 0);
+        let queue = self.queues.get(&name).and_then(Weak::upgrade);
+        let queue = queue.unwrap_or_else(|| Arc::new(Semaphore::new(QUEUED_BYTES_MAX)));
+        self.queues
+            .insert(Arc::clone(&name), Arc::downgrade(&queue));
+        Some(ClientConnection {
+            name,
+            sender: sender.clone(),
+            limits: self.limits.clone(),
+            memory,
+            queue,
+            evicted,
+            _slot: slot,
+        })
+    }
+}
+
+/// The memory of one connection.
+struct Memory {
+    received: Mutex<Account>,
+    sent: Mutex<Account>,
+    /// A larger response counts as this much. So a record that has outgrown its limit during a
+    /// partition can still be read.
+    response_max: usize,
+    _window: Share,
+}
+
+/// The memory of one direction of a connection.
+struct Account {
+    share: Share,
+    /// What the share had at the last check of the transfer rate, less what was released since.
+    old_bytes: usize,
+    /// The transferred bytes at that check.
+    transferred: u64,
+}
+
+impl Account {
+    fn new(share: Share) -> Mutex<Account> {
+        Mutex::new(Account {
+            share,
+            old_bytes: 0,
+            transferred: 0,
+        })
+    }
+
+    /// Whether frames have waited since the last call, while less than `min` was transferred.
+    fn is_too_slow(&mut self, transferred: u64, min: u64) -> bool {
+        let is_too_slow = self.old_bytes > 0 && transferred - self.transferred < min;
+        (self.old_bytes, self.transferred) = (self.share.amount(), transferred);
+        is_too_slow
+    }
+
+    fn release(&mut self, amount: usize) {
+        self.share.shrink(amount);
+        self.old_bytes = self.old_bytes.saturating_sub(amount);
+    }
+}
+
+impl Memory {
+    fn account(&self, buffer: Buffer) -> MutexGuard<'_, Account> {
+        let account = match buffer {
+            Buffer::Receive => &self.received,
+            Buffer::Send => &self.sent,
+        };
+        account.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Budget for Memory {
+    fn reserve(&self, buffer: Buffer, bytes: usize) -> Option<usize> {
+        let (amount, spare) = match buffer {
+            Buffer::Receive => (bytes, 0),
+            Buffer::Send => (
+                bytes.min(self.response_max),
+                bytes.saturating_mul(SPARE_FACTOR).min(SPARE_BYTES_MAX),
+            ),
+        };
+        let mut account = self.account(buffer);
+        if !account.share.try_grow(amount, spare) {
+            account.share.report();
+            return None;
+        }
+        Some(amount)
+    }
+
+    fn release(&self, buffer: Buffer, amount: usize) {
+        self.account(buffer).release(amount);
+    }
+
+    fn rejection(&self, head: &[u8]) -> Option<Bytes> {
+        let id = Message::request_id(head)?;
+        Some(Message::Answer(id, Answer::Refused(Refusal::Overloaded)).encode())
+    }
+}
+
+/// An admitted connection. Dropping it frees its slot.
+pub(crate) struct ClientConnection {
+    name: Arc<str>,
+    sender: Sender,
+    limits: Limits,
+    memory: Arc<Memory>,
+    queue: Arc<Semaphore>,
+    evicted: Option<oneshot::Receiver<()>>,
+    _slot: Share,
+}
+
+impl ClientConnection {
+    /// Queues the client's frames until the connection ends, and then reports the reason.
+    pub(crate) async fn read(mut self, events: &Events, id: ConnectionId, mut receiver: Receiver) {
+        let (evicted, datagrams) = (self.evicted.take(), receiver.datagrams());
+        let evicted = async {
+            match evicted {
+                Some(evicted) => evicted.await,
+                None => std::future::pending().await,
+            }
+        };
+        // Clients send only pings, but unread datagrams would take memory.
+        let discard = async {
+            while datagrams.recv().await.is_some() {}
+            std::future::pending::<()>().await;
+        };
+        let frames = async {
+            while let Some(frames) = receiver.recv().await {
+                if !self.push(events, id, frames).await {
+                    return false;
+                }
+            }
+            true
+        };
+        tokio::select! {
+            is_queued = frames => if !is_queued {
+                return;
+            },
+            () = self.too_slow() => {
+                self.limits.offenders.report(&self.name, "transfer time");
+                self.sender.close("transfer rate below http_bytes_per_second_min");
+            }
+            _ = evicted => self.sender.close(TOO_MANY),
+            () = discard => {}
+        }
+        events.push(Event::Closed(id, self.sender.closed().await));
+    }
+
+    /// Waits for room in the driver's queue. Large frames have reserved their memory already.
+    async fn push(&self, events: &Events, id: ConnectionId, frames: Vec<Bytes>) -> bool {
+        let since = Instant::now();
+        let bytes = queued_bytes(&frames).min(QUEUED_BYTES_MAX) as u32;
+        let room = Arc::clone(&self.queue).acquire_many_owned(bytes).await;
+        let room = room.expect("this semaphore is never closed");
+        events.push(Event::Frames(id, frames, since, room))
+    }
+
+    /// Completes if the client sends a request, or reads a response, below the minimum rate.
+    async fn too_slow(&self) {
+        let window = self.limits.rate_window;
+        let min = window.as_secs() * self.limits.bytes_per_second_min as u64;
+        let is_slow = |buffer, bytes| self.memory.account(buffer).is_too_slow(bytes, min);
+        loop {
+            tokio::time::sleep(window).await;
+            if is_slow(Buffer::Receive, self.sender.received_bytes())
+                || is_slow(Buffer::Send, self.sender.sent_bytes())
+            {
+                return;
+            }
+        }
+    }
+}
+
+fn queued_bytes(frames: &[Bytes]) -> usize {
+    let small = frames.iter().filter(|frame| frame.len() <= INLINE_MAX);
+    small.map(|frame| frame.len() + FRAME_OVERHEAD).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_frames_that_wait_a_whole_window_need_the_minimum_rate() {
+        let shares = Limits::default().shares("bytes", 1_000, 0);
+        let account = Account::new(shares.share_for(&Arc::from("a")));
+        let mut account = account.into_inner().unwrap();
+        assert!(account.share.grow(10));
+        assert!(!account.is_too_slow(0, 100), "the frame is new");
+        assert!(account.share.grow(500));
+        account.release(10);
+        assert!(!account.is_too_slow(10, 100), "the old frame is done");
+        assert!(!account.is_too_slow(110, 100));
+        assert!(account.is_too_slow(209, 100));
+    }
+}

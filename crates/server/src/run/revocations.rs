@@ -1,0 +1,85 @@
+//! Stores a node's revocation list, and validates additions to it.
+
+use std::path::Path;
+use std::{fs, io};
+
+use quorate_access::OPERATOR;
+use quorate_protocol::{LiveLayouts, Revocations};
+use quorate_trust::replace_file;
+
+/// The file in the data directory.
+const FILE: &str = "REVOKED";
+
+/// The maximum number of entries. The list then has 3 MiB, and is sent on each node connection.
+const ENTRIES_MAX: usize = 50_000;
+
+/// The length of a token's hash. Client names are shorter.
+const KEY_BYTES_MAX: usize = 64;
+
+/// How many enrollments of a client one request may revoke. Without a limit, a stolen certificate
+/// could revoke all future enrollments of `cli`.
+const ENROLLMENTS_PER_REQUEST_MAX: u64 = 1 << 16;
+
+/// The revocation list in a node's data directory. Empty if there is none or it is unreadable.
+#[must_use]
+pub fn saved_revocations(data_dir: &Path) -> Revocations {
+    let path = data_dir.join(FILE);
+    let loaded: io::Result<Revocations> =
+        fs::read(&path).and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other));
+    loaded.unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            let file = path.display();
+            tracing::error!(%file, %error, "cannot read the revocation list; peers will resend it");
+        }
+        Revocations::default()
+    })
+}
+
+/// Replaces the list on disk durably.
+pub(crate) fn save(data_dir: &Path, all: &Revocations) -> Result<(), String> {
+    let text = serde_json::to_vec(all).expect("strings and numbers always serialise");
+    let saved = replace_file(&data_dir.join(FILE), &text, 0o600);
+    saved.map_err(|error| format!("cannot save the revocation list: {error}"))
+}
+
+/// Checks that a request may add `new` to the `known` list. `layouts` is `None` if this node does
+/// not know the current members.
+pub(crate) fn validate(
+    new: &Revocations,
+    known: &Revocations,
+    layouts: Option<&LiveLayouts>,
+) -> Result<(), String> {
+    let mut is_future = new.clients().any(|(name, below)| {
+        below.saturating_sub(known.client(name)) > ENROLLMENTS_PER_REQUEST_MAX
+    });
+    for (id, below) in new.nodes() {
+        let layouts = layouts.ok_or("this node does not know the current layout yet")?;
+        if let Some(member) = layouts.node(id) {
+            return Err(format!(
+                "{} is a member: remove it with `quorate cluster leave`",
+                member.name
+            ));
+        }
+        is_future |= below >= Revocations::enrollment_at(layouts.newest().version() + 1);
+    }
+    if is_future {
+        return Err("future enrollments cannot be revoked".to_owned());
+    }
+    let is_long = |key: &str| key.len() > KEY_BYTES_MAX;
+    let tokens = new.tokens().read();
+    if new.clients().any(|(name, _)| is_long(name)) || tokens.iter().any(|hash| is_long(hash)) {
+        return Err(format!("name too long: the limit is {KEY_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
+/// Checks that the list has room for an operator's request. `cli` always fits.
+pub(crate) fn check_room(new: &Revocations, known: &Revocations) -> Result<(), String> {
+    let added = new.len() - usize::from(new.client(OPERATOR) > 0);
+    if added > 0 && known.len() + added > ENTRIES_MAX {
+        return Err(format!(
+            "revocation list full: the limit is {ENTRIES_MAX} entries; let credentials expire"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,166 @@
+//! Creates and renews the files of a node in a container.
+
+use std::fs;
+use std::path::Path;
+
+use quorate_access::OPERATOR;
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_transport::{Authority, Certificate, Identity};
+use quorate_trust::{Files, replace_file};
+
+use super::files::{ClusterFiles, InitError, io_error, write_client};
+use super::init::{addresses, check_name};
+
+/// A node in a container, with the CA's key.
+///
+/// A container cannot ask an operator for a node id, and several containers can start at the same
+/// time. So the number at the end of a node's name is its id: `node-4` is node 4.
+pub struct Container {
+    files: ClusterFiles,
+    /// The node's description.
+    pub node: NodeSpec,
+    /// Whether the first layout contains the node. Otherwise it must join.
+    pub is_founder: bool,
+}
+
+impl Container {
+    /// `cluster` can be read-only. It needs only `layout.json`, and the files directly in `ca`.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read, the CA is external, or the name or the host is invalid.
+    pub fn new(
+        cluster: &Path,
+        name: &str,
+        host: &str,
+        zone: Option<&str>,
+    ) -> Result<Self, InitError> {
+        let files = ClusterFiles::read(cluster)?;
+        if files.authority.is_external() {
+            return Err(InitError::Options(
+                "no CA key: this cluster's certificates are signed elsewhere; mount the files of \
+                 `quorate init` or `quorate admit` instead"
+                    .to_owned(),
+            ));
+        }
+        let (node, is_founder) = match files.layout.node_by_name(name) {
+            Some(node) => (node.clone(), true),
+            None => (numbered(&files.layout, name, host, zone)?, false),
+        };
+        Ok(Container {
+            files,
+            node,
+            is_founder,
+        })
+    }
+
+    /// The cluster's CA.
+    #[must_use]
+    pub fn authority(&self) -> &Authority {
+        &self.files.authority
+    }
+
+    /// The QUIC addresses of the other nodes in the first layout.
+    #[must_use]
+    pub fn seeds(&self) -> Vec<String> {
+        let nodes = self.files.layout.nodes().iter();
+        let others = nodes.filter(|node| node.id != self.node.id);
+        others.map(|node| node.quic.clone()).collect()
+    }
+
+    /// Writes `NAME.toml` and the directory `NAME`.
+    ///
+    /// # Errors
+    ///
+    /// [`InitError`]. Some files may then exist in `dir`.
+    pub fn write_node(&self, dir: &Path, enrollment: u64) -> Result<(), InitError> {
+        let node = &self.node;
+        self.files.write_nodes(dir, &node.name, &[node], enrollment)
+    }
+
+    /// Writes or replaces `client.toml` and the directory `client`, for a client with all roles.
+    ///
+    /// # Errors
+    ///
+    /// [`InitError`]. Some files may then exist in `dir`.
+    pub fn write_client(&self, dir: &Path, enrollment: u64) -> Result<(), InitError> {
+        fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+        // If one of them stays, writing reports it.
+        let _ = fs::remove_dir_all(dir.join("client"));
+        let _ = fs::remove_file(dir.join("client.toml"));
+        let (ca, layout) = (self.authority(), &self.files.layout);
+        write_client(dir, ca, OPERATOR, enrollment, ca.lifetime(), layout)
+    }
+
+    /// Updates the node's trusted CAs. Renews its certificate if that is due or has another CA, and
+    /// returns whether it did.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or written, or belongs to another node.
+    pub fn renew(&self, dir: &Path) -> Result<bool, InitError> {
+        let authority = self.authority();
+        let files = Files::in_dir(&dir.join(&self.node.name), "node");
+        let old = Certificate::read(&files.certificate);
+        let old = old.map_err(|error| InitError::Options(error.to_string()))?;
+        let name = &old.name;
+        if name.cluster != authority.cluster() || name.identity != Identity::Node(self.node.id.0) {
+            return Err(InitError::Options(format!(
+                "wrong certificate: {} belongs to {name}; mount this node's volume",
+                files.certificate.display()
+            )));
+        }
+        // Without a change, nothing is written, so that a node with a full disk can start.
+        let trusted = authority.certificate_pem().as_bytes();
+        if !fs::read(&files.ca).is_ok_and(|found| found == trusted) {
+            replace_file(&files.ca, trusted, 0o644).map_err(io_error("write", &files.ca))?;
+        }
+        let is_due = old.validity.is_due() || !authority.has_signed(&old);
+        if is_due {
+            let renewed = files.renew(authority, name, authority.lifetime());
+            renewed.map_err(InitError::Options)?;
+        }
+        Ok(is_due)
+    }
+}
+
+/// Describes a node that the first layout does not contain.
+fn numbered(
+    layout: &Layout,
+    name: &str,
+    host: &str,
+    zone: Option<&str>,
+) -> Result<NodeSpec, InitError> {
+    check_name(name)?;
+    let digits = name.len() - name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
+    let number = name[name.len() - digits..].parse().ok();
+    let is_free = |id: &NodeId| id.0 > 0 && layout.node(*id).is_none();
+    let id = number.map(NodeId).filter(is_free).ok_or_else(|| {
+        InitError::Options(format!(
+            "the name {name:?} does not end with the id of a new node: write a name such as node-4"
+        ))
+    })?;
+    // `init` uses the same rule: the base port + the number of the node.
+    let first = &layout.nodes()[0];
+    let port = first.quic.rsplit_once(':').and_then(|(_, port)| {
+        let port = port.parse::<u64>().ok()? + id.0;
+        u16::try_from(port.checked_sub(first.id.0)?).ok()
+    });
+    let port = port.ok_or_else(|| {
+        InitError::Options(format!(
+            "there is no port for node {}: ports end at 65535",
+            id.0
+        ))
+    })?;
+    let (quic, http) = addresses(host, port)?;
+    Ok(NodeSpec {
+        id,
+        name: name.to_owned(),
+        region: first.region.clone(),
+        zone: zone.unwrap_or(name).to_owned(),
+        weight: 1,
+        quic,
+        http,
+        machine: None,
+    })
+}

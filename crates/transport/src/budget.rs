@@ -1,0 +1,82 @@
+//! Memory accounting for the frames of a client connection, against limits that the caller sets.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+/// The buffers of a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Buffer {
+    /// Large frames, from their announcement until the application drops them.
+    Receive,
+    /// All frames, from [`Sender::send`](crate::Sender::send) until the peer acknowledges them.
+    Send,
+}
+
+/// The memory that a connection may use. Its methods must not call the connection.
+pub trait Budget: Send + Sync {
+    /// Reserves memory for a frame. Returns the amount to release later, or `None` without room.
+    fn reserve(&self, buffer: Buffer, bytes: usize) -> Option<usize>;
+
+    /// Releases reserved memory.
+    fn release(&self, buffer: Buffer, amount: usize);
+
+    /// The response to a received frame that had no room, given its first bytes. With `None`, the
+    /// connection is closed.
+    fn rejection(&self, head: &[u8]) -> Option<Bytes>;
+}
+
+/// Reserved memory. Dropping it releases the memory.
+pub(crate) struct Reservation {
+    budget: Arc<dyn Budget>,
+    buffer: Buffer,
+    amount: usize,
+}
+
+impl Reservation {
+    /// `None` if the budget has no room.
+    pub(crate) fn new(budget: &Arc<dyn Budget>, buffer: Buffer, bytes: usize) -> Option<Self> {
+        let amount = budget.reserve(buffer, bytes)?;
+        Some(Reservation {
+            budget: Arc::clone(budget),
+            buffer,
+            amount,
+        })
+    }
+
+    /// Takes over another reservation for the same buffer.
+    pub(crate) fn merge(&mut self, mut other: Reservation) {
+        self.amount += std::mem::take(&mut other.amount);
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.amount > 0 {
+            self.budget.release(self.buffer, self.amount);
+        }
+    }
+}
+
+struct ReservedBytes {
+    data: Bytes,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// The same bytes, which keep the reservation until their last slice is dropped. QUIC holds slices
+/// until they are acknowledged, so the reservation also covers its send window.
+pub(crate) fn attach(reservation: Option<Reservation>, data: Bytes) -> Bytes {
+    match reservation {
+        Some(reservation) => Bytes::from_owner(ReservedBytes {
+            data,
+            _reservation: reservation,
+        }),
+        None => data,
+    }
+}

@@ -1,0 +1,160 @@
+//! Hot reloading of certificate files, and the end of connections whose CA was removed.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustls::RootCertStore;
+use rustls_pki_types::CertificateDer;
+use tokio::sync::watch;
+use webpki::KeyUsage;
+
+use crate::connection::Sender;
+use crate::endpoint::Endpoint;
+use crate::tls::{self, Credentials, CredentialsError, PemText};
+
+/// The CA certificates, the certificate and the key.
+type Texts = [PemText; 3];
+
+/// Polls the certificate files of an endpoint. Unusable files change nothing.
+pub struct Reloader {
+    read: Arc<dyn Fn() -> Result<Texts, CredentialsError> + Send + Sync>,
+    /// The result of the previous read.
+    seen: Option<Result<Texts, String>>,
+    /// The result of loading these contents, once that was tried.
+    is_loaded: Option<bool>,
+}
+
+impl Reloader {
+    /// How often to call [`Reloader::poll`].
+    pub const INTERVAL: Duration = Duration::from_secs(2);
+
+    /// `read` returns the CA certificates, the certificate and the key. It may block.
+    pub fn new(read: impl Fn() -> Result<Texts, CredentialsError> + Send + Sync + 'static) -> Self {
+        Reloader {
+            read: Arc::new(read),
+            seen: None,
+            is_loaded: None,
+        }
+    }
+
+    /// Loads changed files once two successive calls have read the same contents. A half-written
+    /// CA file may be valid and lack a CA, which would close connections.
+    pub async fn poll(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
+        if self.has_changed().await {
+            return None;
+        }
+        self.load(endpoint)
+    }
+
+    /// Loads changed files at once. Returns the endpoint's credentials if they are new.
+    pub async fn reload(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
+        self.has_changed().await;
+        self.load(endpoint)
+    }
+
+    /// Polls in a background task until the endpoint is dropped.
+    pub fn spawn(mut self, endpoint: &Endpoint) {
+        let upgrade = endpoint.downgrade();
+        tokio::spawn(async move {
+            let mut reminded_for = None;
+            loop {
+                tokio::time::sleep(Self::INTERVAL).await;
+                let Some(endpoint) = upgrade() else {
+                    return;
+                };
+                self.poll(&endpoint).await;
+                let validity = endpoint.credentials().validity();
+                if validity.is_due() && reminded_for.replace(validity) != Some(validity) {
+                    let until = humantime::format_rfc3339_seconds(validity.until);
+                    tracing::warn!(%until, "the client certificate is due for renewal");
+                }
+            }
+        });
+    }
+
+    async fn has_changed(&mut self) -> bool {
+        let read = self.read.clone();
+        let found = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string()));
+        let found = found.await.ok();
+        let has_changed = found != self.seen;
+        if has_changed {
+            (self.seen, self.is_loaded) = (found, None);
+        }
+        has_changed
+    }
+
+    /// A failure is retried, because the certificate may not have been valid yet.
+    fn load(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
+        if self.is_loaded == Some(true) {
+            return None;
+        }
+        let (identity, before) = (endpoint.identity(), endpoint.credentials());
+        let loaded = self.seen.clone()?.and_then(|[ca, certificate, key]| {
+            let new = Credentials::new(&ca, &certificate, &key).map_err(|e| e.to_string())?;
+            endpoint.renew(&new).map_err(|error| error.to_string())?;
+            Ok(new)
+        });
+        if let (None, Err(why)) = (self.is_loaded.replace(loaded.is_ok()), &loaded) {
+            tracing::warn!(%identity, why, "unusable certificate files; keeping the previous ones");
+        }
+        let new = loaded.ok().filter(|new| !new.is_same(&before))?;
+        let authorities = new.roots().len();
+        tracing::info!(%identity, authorities, "reloaded the certificate files");
+        Some(new)
+    }
+}
+
+impl fmt::Debug for Reloader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reloader").finish_non_exhaustive()
+    }
+}
+
+/// The CAs that an endpoint trusts.
+pub(crate) struct TrustedRoots {
+    current: watch::Sender<Arc<RootCertStore>>,
+    /// It never marks a change as seen. So its clones also report a change that happened during
+    /// the handshake of their connection.
+    changes: watch::Receiver<Arc<RootCertStore>>,
+}
+
+impl TrustedRoots {
+    pub(crate) fn new(credentials: &Credentials) -> Self {
+        let (current, changes) = watch::channel(credentials.roots());
+        TrustedRoots { current, changes }
+    }
+
+    pub(crate) fn update(&self, credentials: &Credentials) {
+        let new = credentials.roots();
+        let is_same = self.current.borrow().roots == new.roots;
+        if !is_same {
+            self.current.send_replace(new);
+        }
+    }
+
+    /// Closes this new connection as soon as the CA of its peer is no longer trusted.
+    pub(crate) fn enforce(&self, sender: Sender) {
+        let mut changes = self.changes.clone();
+        // Connections outlive the certificates of their handshakes, so expiry does not count.
+        let opened_at = SystemTime::now();
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    Ok(()) = changes.changed() => {}
+                    _ = sender.closed() => return,
+                }
+                let roots = changes.borrow_and_update().clone();
+                if !is_trusted(&sender, &roots, opened_at) {
+                    return sender.close("the CA of this connection is no longer trusted");
+                }
+            }
+        });
+    }
+}
+
+fn is_trusted(sender: &Sender, roots: &RootCertStore, at: SystemTime) -> bool {
+    let identity = sender.quic().peer_identity();
+    let chain = identity.and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+    chain.is_some_and(|chain| tls::is_trusted(roots, &chain, at, KeyUsage::client_auth()))
+}

@@ -1,0 +1,180 @@
+//! One credential reaches a limit. Other credentials, probes and administration still work, and
+//! `status` names the offender.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::ClientConfig;
+use quorate_protocol::{Answer, Get, Header, Message, Options, Refusal, Request, RequestId};
+use quorate_tests::{Cluster, RedisClient, START_MAX, is_ok, quorate_command, run, wait_until};
+use quorate_transport::{Connection, Endpoint, Expected, Tuning};
+use tokio::runtime::Runtime;
+
+/// A QUIC client that makes progress only during calls.
+pub(crate) struct RawClient {
+    pub(crate) connection: Connection,
+    pub(crate) runtime: Runtime,
+}
+
+impl RawClient {
+    /// Connects to node 1, or returns `None` if it is rejected. It accepts no large responses.
+    pub(crate) fn connect(cluster: &Cluster, config: &str) -> Option<RawClient> {
+        let credentials = ClientConfig::load(config).unwrap().credentials().unwrap();
+        let tuning = Tuning {
+            max_idle: 10 * START_MAX,
+            handshake_timeout: START_MAX,
+            max_large_frames: 0,
+            ..Tuning::default()
+        };
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build().unwrap();
+        let connection = runtime.block_on(async {
+            let endpoint = Endpoint::dialler(&credentials, tuning).unwrap();
+            let address = cluster.address(1).parse().unwrap();
+            endpoint.dial(address, Expected::AnyNode).await.ok()
+        })?;
+        let mut client = RawClient {
+            connection,
+            runtime,
+        };
+        client.ask(Request::Describe)?;
+        Some(client)
+    }
+
+    /// The response, or `None` if the connection is closed.
+    pub(crate) fn ask(&mut self, request: Request) -> Option<Answer> {
+        self.connection.send(frame(1, request)).ok()?;
+        self.runtime.block_on(async {
+            loop {
+                let frames = tokio::time::timeout(START_MAX, self.connection.recv()).await;
+                for frame in frames.expect("a response in time")? {
+                    if let Ok(Message::Answer(RequestId(1), answer)) = Message::decode(&frame) {
+                        return Some(answer);
+                    }
+                }
+            }
+        })
+    }
+}
+
+pub(crate) fn frame(id: u64, request: Request) -> Bytes {
+    Message::Request(RequestId(id), Header::default(), request).encode()
+}
+
+pub(crate) fn get(key: &str) -> Request {
+    Request::Get(Get::new("b", key, Options::default()))
+}
+
+/// Issues a certificate, and returns the path of its configuration.
+pub(crate) fn issue(cluster: &Cluster, name: &str) -> String {
+    let dir = cluster.dir().join(name).display().to_string();
+    cluster.ok(&["certificates", "issue", name, &dir, "--role", "write"]);
+    format!("{dir}/client.toml")
+}
+
+/// Writes and reads a value with this certificate.
+pub(crate) fn assert_served(config: &str, key: &str, value: &str) {
+    for arguments in [&["put", "b", key, value][..], &["get", "b", key]] {
+        let _ = run(quorate_command().args(arguments).args(["--config", config])).expect(0);
+    }
+}
+
+/// Asserts that the status and the log name the credential `greedy`.
+pub(crate) fn assert_named(cluster: &mut Cluster, limit: &str) {
+    let text = format!("client 'greedy' reached its limit of {limit}");
+    let concerns = || cluster.ok(&["status", "-o", "json"]).json()["concerns"].to_string();
+    let is_named = wait_until(Duration::from_secs(20), || concerns().contains(&text));
+    assert!(is_named, "{}", concerns());
+    let log = cluster.node(1).log();
+    let mut lines = log.lines().filter(|l| l.contains("client limit reached"));
+    assert!(lines.any(|line| line.contains("greedy")), "{log}");
+}
+
+fn token(cluster: &Cluster, name: &str) -> String {
+    let created = cluster.ok(&["access", "create", name, "--role", "write"]);
+    created.text().trim().to_owned()
+}
+
+/// Opens an HTTP connection, and returns it if a read was served.
+fn connect_http(cluster: &Cluster, token: &str) -> Option<TcpStream> {
+    let mut stream = TcpStream::connect(cluster.address(1)).unwrap();
+    let get = format!("GET /v1/buckets/b/keys/k HTTP/1.1\r\nauthorization: Bearer {token}\r\n\r\n");
+    stream.write_all(get.as_bytes()).ok()?;
+    let mut line = String::new();
+    BufReader::new(&stream).read_line(&mut line).ok()?;
+    line.starts_with("HTTP/1.1 404").then_some(stream)
+}
+
+fn connect_redis(address: &str, token: &str) -> Option<RedisClient> {
+    let mut client = RedisClient::connect(address);
+    client.try_ask(&["AUTH", token]).ok()?;
+    (client.try_ask(&["PING"]).ok()? == "+PONG").then_some(client)
+}
+
+#[test]
+fn probes_and_other_tokens_work_at_the_connection_limit() {
+    let (mut cluster, redis) = Cluster::start_for_redis(1, |server| {
+        server.env("QUORATE_HTTP_CONNECTIONS_MAX", "20");
+        server.env("QUORATE_HTTP_CLIENT_PERCENT", "100");
+    });
+    let [greedy, light] = ["greedy", "light"].map(|name| token(&cluster, name));
+    let held = Vec::from_iter((0..30).filter_map(|_| connect_http(&cluster, &greedy)));
+    let held_redis = Vec::from_iter((0..30).filter_map(|_| connect_redis(&redis[0], &greedy)));
+    assert_eq!((held.len(), held_redis.len()), (20, 20));
+    let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(cluster.address(1)).unwrap()));
+
+    for path in ["healthz", "readyz", "metrics", "v1/cluster"] {
+        let url = format!("http://{}/{path}", cluster.address(1));
+        assert!(is_ok(&url), "{url}");
+    }
+    assert!(connect_http(&cluster, &light).is_some());
+    assert!(connect_redis(&redis[0], &light).is_some());
+    assert_named(&mut cluster, "connections");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_share_of_a_credential_is_configurable_for_all_protocols() {
+    let (cluster, redis) = Cluster::start_for_redis(1, |server| {
+        server.env("QUORATE_HTTP_CONNECTIONS_MAX", "20");
+        server.env("QUORATE_QUIC_CONNECTIONS_MAX", "20");
+        server.env("QUORATE_CREDENTIAL_PERCENT", "20");
+    });
+    let (token, config) = (token(&cluster, "a"), issue(&cluster, "b"));
+    let http = Vec::from_iter((0..6).filter_map(|_| connect_http(&cluster, &token)));
+    let redis = Vec::from_iter((0..6).filter_map(|_| connect_redis(&redis[0], &token)));
+    let quic = Vec::from_iter((0..6).filter_map(|_| RawClient::connect(&cluster, &config)));
+    assert_eq!([http.len(), redis.len(), quic.len()], [4; 3]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn commands_and_other_certificates_work_at_the_quic_connection_limit() {
+    let mut cluster = Cluster::start_with(1, |_, server| {
+        server.env("QUORATE_QUIC_CONNECTIONS_MAX", "30");
+    });
+    let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
+    let held = Vec::from_iter((0..35).filter_map(|_| RawClient::connect(&cluster, &greedy)));
+    // The connections of earlier commands may still count.
+    assert!((24..=30).contains(&held.len()), "{}", held.len());
+    assert_served(&light, "k", "v");
+    let cli = cluster.client_config().display().to_string();
+    let _held = Vec::from_iter((0..25).filter_map(|_| RawClient::connect(&cluster, &cli)));
+    assert_named(&mut cluster, "connections");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_certificate_has_the_rate_limit_of_a_token() {
+    let mut cluster = Cluster::start_with(1, |_, server| {
+        server.env("QUORATE_HTTP_REQUESTS_PER_SECOND_MAX", "10");
+    });
+    let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
+    let mut client = RawClient::connect(&cluster, &greedy).unwrap();
+    let rejected = Some(Answer::Refused(Refusal::Overloaded));
+    assert!((0..200).any(|_| client.ask(get("k")) == rejected));
+    assert_served(&light, "k", "v");
+    assert_named(&mut cluster, "http_requests_per_second_max");
+}
