@@ -108,6 +108,14 @@ fn prepare_renews_a_due_certificate_and_stores_no_administrator_key() {
 
     quorate(&cluster, "certificates create-ca new");
     shell(cluster.dir(), "cp new/ca.pem new/ca.key cluster/ca");
+    // Only the volume's own ca.pem trusts the certificate now, as it would trust a forged one.
+    let mut untrusted = cluster.command(&Vec::from_iter(prepare.split(' ')));
+    let rejected = run(untrusted.current_dir(cluster.dir())).expect(1);
+    assert_says(&rejected.stderr, "untrusted certificate");
+    shell(
+        cluster.dir(),
+        "cat volume/node-1/ca.pem >>cluster/ca/ca.pem",
+    );
     assert_says(&quorate(&cluster, &prepare), "renewed");
     quorate(
         &cluster,

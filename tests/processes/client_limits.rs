@@ -84,9 +84,9 @@ pub(crate) fn assert_served(config: &str, key: &str, value: &str) {
 /// Asserts that the status and the log name the credential `greedy`.
 pub(crate) fn assert_named(cluster: &mut Cluster, limit: &str) {
     let text = format!("client 'greedy' reached its limit of {limit}");
-    let concerns = || cluster.ok(&["status", "-o", "json"]).json()["concerns"].to_string();
-    let is_named = wait_until(Duration::from_secs(20), || concerns().contains(&text));
-    assert!(is_named, "{}", concerns());
+    let notes = || cluster.ok(&["status", "-o", "json"]).json()["notes"].to_string();
+    let is_named = wait_until(Duration::from_secs(20), || notes().contains(&text));
+    assert!(is_named, "{}", notes());
     let log = cluster.node(1).log();
     let mut lines = log.lines().filter(|l| l.contains("client limit reached"));
     assert!(lines.any(|line| line.contains("greedy")), "{log}");
@@ -129,6 +129,7 @@ fn probes_and_other_tokens_work_at_the_connection_limit() {
         let url = format!("http://{}/{path}", cluster.address(1));
         assert!(is_ok(&url), "{url}");
     }
+    assert_eq!(RedisClient::connect(&redis[0]).ask(&["PING"]), "+PONG");
     assert!(connect_http(&cluster, &light).is_some());
     assert!(connect_redis(&redis[0], &light).is_some());
     assert_named(&mut cluster, "connections");

@@ -252,7 +252,11 @@ fn an_operator_overrides_buckets_that_block_a_change() {
     assert_says(&run(&cluster, 1, apply), "bucket 'strict' has w=2");
     let apply = format!("{apply} --override-buckets");
     assert_says(&run(&cluster, 1, &apply), "regions of 'american'");
-    let applied = run(&cluster, 0, &format!("{apply} --accept-loss"));
+    let apply = format!("{apply} --accept-loss");
+    assert_says(&run(&cluster, 1, &apply), "drop the buckets 'american'");
+    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]).json();
+    let id = plan["plan"].as_str().unwrap();
+    let applied = run(&cluster, 0, &format!("{apply} --plan {id}"));
     assert_says(&applied, "Dropped bucket 'american'");
     await_done(&cluster, 2);
     let status_of = |bucket: &str| {

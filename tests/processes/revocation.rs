@@ -51,15 +51,28 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
     let mut cluster = start(4);
     run(&cluster, 0, "cluster leave node-4");
     complete(&cluster);
+    let file = cluster.data_dir(4).with_file_name("node.json");
+    let join = format!("cluster join {}", file.display());
+    let plan = format!("cluster plan --join {}", file.display());
+    let is_rejected = || {
+        cluster
+            .cli(&Vec::from_iter(plan.split(' ')))
+            .stderr
+            .contains("was removed")
+    };
+    assert!(wait_until(BOUND, is_rejected));
     cluster.stop_node(4, BOUND);
     run(&cluster, 0, "put b k newer");
     cluster.start_node(4);
     assert_removed(&cluster, 4);
+    assert_says(&run(&cluster, 1, &join), "certificates issue node-4");
     cluster.kill_node(4);
 
     // A node with a new disk learns of the revocation, and enforces it alone after a restart.
     wipe(&mut cluster, 1);
     cluster.await_node(1);
+    let saved = cluster.data_dir(1).join("REVOKED");
+    assert!(wait_until(BOUND, || saved.exists()));
     cluster.kill_nodes(&[1, 2, 3]);
     cluster.start_node(1);
     cluster.start_node(4);
@@ -71,6 +84,7 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
 
     let (new, data) = (cluster.dir().join("new"), cluster.data_dir(4));
     let issue = format!("certificates issue node-4 {}", new.display());
+    run(&cluster, 2, &format!("{issue} --enrollment 999999999"));
     run(&cluster, 0, &issue);
     let swap_files = || {
         for name in ["node.pem", "node.key"] {
@@ -98,7 +112,11 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     assert_says(&run(&cluster, 1, "access revoke node-1"), "cluster leave");
     let _ = cluster.admit(2);
     cluster.await_node(2);
-    run(&cluster, 0, "access revoke node-2");
+    create_token(&cluster, "node-2");
+    run(&cluster, 3, "access revoke typo");
+    assert_says(&run(&cluster, 2, "access revoke node-2"), "--kind");
+    assert!(!cluster.data_dir(1).join("REVOKED").exists());
+    run(&cluster, 0, "access revoke node-2 --kind node");
     assert_removed(&cluster, 2);
 
     // The node checks this too, and keeps a later `cli` possible.
@@ -115,7 +133,9 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
 #[test]
 fn the_ca_key_replaces_a_revoked_cli_without_a_quorum() {
     let mut cluster = start(3);
+    create_token(&cluster, "shop");
     cluster.kill_nodes(&[2, 3]);
+    assert_says(&run(&cluster, 0, "access revoke shop"), "No quorum");
     let said = run(&cluster, 0, "access revoke cli");
     assert_says(&said, "Not confirmed by node-2, node-3");
     assert_says(&run(&cluster, 1, "cluster history"), "'cli' was revoked");

@@ -21,6 +21,11 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Whether it is limited to some buckets.
+    pub(crate) fn is_limited(&self) -> bool {
+        !self.buckets.is_empty() && self.buckets.iter().all(|pattern| pattern.0 != "*")
+    }
+
     /// Whether it is enough for a request.
     pub(crate) fn allows(&self, need: Need<'_>) -> bool {
         let includes = |role: &Role| self.roles.iter().any(|own| own.includes(*role));

@@ -1,6 +1,6 @@
 //! Delegation: passes a credential on in the request header. A proxy hop can only add limits.
 
-use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, Refusal, Request};
+use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, RESERVED_PREFIX, Refusal, Request};
 
 use crate::role::Role;
 use crate::table::Credential;
@@ -10,17 +10,37 @@ const NAME_BYTES_MAX: usize = 255;
 const PATTERNS_MAX: usize = 4096;
 
 impl Credential {
+    /// Whether it can be a gateway that acts for tokens, because it may read the access table.
+    #[must_use]
+    pub fn may_delegate(&self) -> bool {
+        self.has_role(Role::Metrics)
+    }
+
+    /// Whether nodes apply no maximum rates to it: it is an operator, or a gateway that limits each
+    /// token itself. A credential for some buckets may belong to a tenant, and is never exempt.
+    #[must_use]
+    pub fn is_exempt_from_rates(&self) -> bool {
+        let is_gateway = self.may_delegate() && self.has_role(Role::Read);
+        !self.grant.is_limited() && (self.is_operator() || is_gateway)
+    }
+
+    fn has_role(&self, role: Role) -> bool {
+        self.grant.roles.iter().any(|own| own.includes(role))
+    }
+
     /// Checks that the credential allows a request, and appends it to [`Header::principals`].
     ///
-    /// Only a credential that may read the access table can be a gateway that checks tokens. For
-    /// all others, this discards the principals and `is_command` that the client has sent.
+    /// Unless it [may delegate](Credential::may_delegate), this discards the principals and
+    /// `is_command` that the client has sent. A request for ordinary buckets is never a command.
     ///
     /// # Errors
     /// As [`Credential::check`], and [`Refusal::Malformed`] for an invalid principal.
     pub fn authorize(&self, header: &mut Header, request: &Request) -> Result<(), Refusal> {
         self.check(request)?;
-        let mut roles = self.grant.roles.iter();
-        if !roles.any(|role| role.includes(Role::Metrics)) {
+        if header.is_command && request.buckets().next().is_some() {
+            header.is_command = request.buckets().any(|b| b.starts_with(RESERVED_PREFIX));
+        }
+        if !self.may_delegate() {
             header.is_command = false;
             header.principals = Vec::new();
         }
@@ -30,7 +50,7 @@ impl Credential {
                  at most {PATTERNS_MAX} bucket patterns"
             )));
         }
-        // Reads leave nothing behind that counts against a share.
+        // Principals are for the quotas of buckets and notifications, which these do not use.
         if !matches!(request, Request::Get(_) | Request::List(_)) {
             header.principals.push(self.principal());
         }
@@ -38,9 +58,9 @@ impl Credential {
     }
 
     fn principal(&self) -> Principal {
-        let mut buckets = Vec::from_iter(self.grant.buckets.iter().cloned().map(String::from));
-        if buckets.iter().any(|pattern| pattern == "*") {
-            buckets.clear();
+        let mut buckets = Vec::new();
+        if self.grant.is_limited() {
+            buckets.extend(self.grant.buckets.iter().cloned().map(String::from));
         }
         Principal {
             name: self.name.clone(),
@@ -59,6 +79,8 @@ fn is_valid(Principal { name, buckets, .. }: &Principal) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::{Get, Options};
+
     use super::*;
     use crate::grant::Grant;
     use crate::table::AccessTable;
@@ -83,6 +105,27 @@ mod tests {
         let hop = table.holder_of_token(&token, 1).unwrap();
         hop.authorize(&mut header, &Request::Describe)?;
         Ok(header)
+    }
+
+    #[test]
+    fn the_role_metrics_lifts_no_limits_of_a_tenant() {
+        for (pattern, is_exempt) in [("*", true), ("c*", false)] {
+            let grant = Grant {
+                roles: [Role::Metrics, Role::Write].into(),
+                buckets: vec![pattern.parse().unwrap()],
+            };
+            let mut table = AccessTable::default();
+            table.add_certificate("hop", grant, 1, None).unwrap();
+            let hop = table.holder_of_certificate("hop", 1).unwrap();
+            assert_eq!(hop.is_exempt_from_rates(), is_exempt);
+            let mut header = Header {
+                is_command: true,
+                ..Header::default()
+            };
+            let get = Request::Get(Get::new("carts", "k", Options::default()));
+            hop.authorize(&mut header, &get).unwrap();
+            assert!(!header.is_command);
+        }
     }
 
     #[test]

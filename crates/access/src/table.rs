@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -174,7 +175,7 @@ impl fmt::Display for Denied {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessTable {
     /// The key of a token is the hash of its text. The key of a certificate is the name in it.
-    credentials: BTreeMap<String, Credential>,
+    credentials: BTreeMap<String, Arc<Credential>>,
     /// Entries that this release cannot decode, such as those with a role of a later release. They
     /// allow nothing here, but stay in the table.
     unknown: BTreeMap<String, Json>,
@@ -197,7 +198,7 @@ impl AccessTable {
         let mut table = AccessTable::default();
         for (key, entry) in stored.credentials {
             match Credential::deserialize(&entry) {
-                Ok(credential) => drop(table.credentials.insert(key, credential)),
+                Ok(credential) => drop(table.credentials.insert(key, Arc::new(credential))),
                 Err(_) => drop(table.unknown.insert(key, entry)),
             }
         }
@@ -208,7 +209,7 @@ impl AccessTable {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let known = self.credentials.iter();
-        let known = known.map(|(key, credential)| (key.clone(), json!(credential)));
+        let known = known.map(|(key, credential)| (key.clone(), json!(**credential)));
         let credentials = known.chain(self.unknown.clone()).collect();
         serde_json::to_vec(&Stored { credentials }).expect("strings and numbers always serialise")
     }
@@ -233,19 +234,19 @@ impl AccessTable {
             if (theirs.created_s, theirs.encoded()) > (ours.created_s, ours.encoded()) {
                 *ours = theirs;
             }
-            ours.revoked_s = revoked_s;
+            Arc::make_mut(ours).revoked_s = revoked_s;
         }
     }
 
     /// All credentials, by token hash or certificate name.
-    pub(crate) fn entries(&self) -> &BTreeMap<String, Credential> {
+    pub(crate) fn entries(&self) -> &BTreeMap<String, Arc<Credential>> {
         &self.credentials
     }
 
     /// All credentials, sorted by name.
     #[must_use]
     pub fn all(&self) -> Vec<&Credential> {
-        let mut all: Vec<&Credential> = self.credentials.values().collect();
+        let mut all: Vec<&Credential> = self.credentials.values().map(Arc::as_ref).collect();
         all.sort_by_key(|credential| (&credential.name, credential.created_s));
         all
     }
@@ -303,7 +304,7 @@ impl AccessTable {
             .retain(|key, old| key != name || old.enrollment == enrollment);
         next.add_certificate(name, grant, now_s, expires_s)?;
         if let Some(added) = next.credentials.get_mut(name) {
-            added.enrollment = enrollment;
+            Arc::make_mut(added).enrollment = enrollment;
         }
         *self = next;
         Ok(())
@@ -332,7 +333,7 @@ impl AccessTable {
             return Err("the expiry time is after the year 9999: leave it out".to_owned());
         }
         self.remove_old(created_s);
-        let is_taken = |old: &Credential| {
+        let is_taken = |old: &Arc<Credential>| {
             let is_replaced = old.kind == kind && kind == CredentialKind::Certificate;
             old.name == name && !is_replaced && old.check_valid(created_s).is_ok()
         };
@@ -372,7 +373,7 @@ impl AccessTable {
             revoked_s: None,
             enrollment: 0,
         };
-        self.credentials.insert(key, credential);
+        self.credentials.insert(key, Arc::new(credential));
         Ok(())
     }
 
@@ -399,7 +400,7 @@ impl AccessTable {
         let mut revoked = 0;
         for credential in self.credentials.values_mut() {
             if credential.name == name && credential.check_valid(now_s).is_ok() {
-                credential.revoked_s = Some(now_s);
+                Arc::make_mut(credential).revoked_s = Some(now_s);
                 revoked += 1;
             }
         }
@@ -426,7 +427,7 @@ impl AccessTable {
     pub fn mark_revoked(&mut self, revoked: &Revocations, now_s: u64) {
         for (key, one) in &mut self.credentials {
             if revoked.tokens().contains(key) || one.enrollment < revoked.client(key) {
-                one.revoked_s.get_or_insert(now_s);
+                Arc::make_mut(one).revoked_s.get_or_insert(now_s);
             }
         }
     }
@@ -440,7 +441,7 @@ impl AccessTable {
         token: &str,
         revoked: &Revocations,
         now_s: u64,
-    ) -> Result<&Credential, Denied> {
+    ) -> Result<&Arc<Credential>, Denied> {
         let key = hash(token);
         let found = self.find(&key, CredentialKind::Token, now_s)?;
         if revoked.tokens().contains(&key) {
@@ -455,17 +456,27 @@ impl AccessTable {
     /// [`Denied`] if there is none, or if it is not valid now.
     pub fn holder_of_token(&self, token: &str, now_s: u64) -> Result<&Credential, Denied> {
         self.find(&hash(token), CredentialKind::Token, now_s)
+            .map(Arc::as_ref)
     }
 
     /// The credential of the client certificate with this name.
     ///
     /// # Errors
     /// As [`AccessTable::holder_of_token`].
-    pub fn holder_of_certificate(&self, name: &str, now_s: u64) -> Result<&Credential, Denied> {
+    pub fn holder_of_certificate(
+        &self,
+        name: &str,
+        now_s: u64,
+    ) -> Result<&Arc<Credential>, Denied> {
         self.find(name, CredentialKind::Certificate, now_s)
     }
 
-    fn find(&self, key: &str, kind: CredentialKind, now_s: u64) -> Result<&Credential, Denied> {
+    fn find(
+        &self,
+        key: &str,
+        kind: CredentialKind,
+        now_s: u64,
+    ) -> Result<&Arc<Credential>, Denied> {
         let found = self.credentials.get(key).filter(|found| found.kind == kind);
         let found = found.ok_or(Denied::Unknown)?;
         found.check_valid(now_s).map(|()| found)

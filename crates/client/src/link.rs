@@ -9,9 +9,9 @@ use quorate_protocol::{
     Answer, Backoff, Header, Message, Refusal, Request, RequestId, value_bytes_max,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use quorate_transport::{Connection, Endpoint, Receiver, SendError, Sender};
+use quorate_transport::{Connection, Endpoint, INLINE_MAX, Receiver, SendError, Sender};
 use rand::RngExt;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::latency::{PeerStats, RpcKind};
 use crate::liveness::{self, Activity, ActivityGuard};
@@ -22,6 +22,10 @@ use crate::unsent::Unsent;
 /// further failure up to the maximum. With a shorter maximum, every request of a busy client would
 /// dial a dead node. With a longer one, the client would notice too late that a node is back.
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
+
+/// The bytes of the large requests that may be in flight on one connection. A node has at least
+/// 64 MiB for them, and rejects what does not fit.
+const LARGE_BYTES_MAX: usize = 48 << 20;
 
 /// The requests that wait for an answer, by id. `None` once the connection is closed.
 type PendingAnswers = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Answer>>>>>;
@@ -64,6 +68,8 @@ pub trait InProcess: std::fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct NodeConnection {
     channel: Channel,
+    /// See [`LARGE_BYTES_MAX`].
+    large_bytes: Arc<Semaphore>,
     stats: Arc<PeerStats>,
 }
 
@@ -179,12 +185,27 @@ impl NodeConnection {
             next_id: AtomicU64::new(1),
             activity,
         });
-        Arc::new(NodeConnection { channel, stats })
+        Self::over(channel, stats)
     }
 
     pub(crate) fn in_process(cluster: Arc<dyn InProcess>, node: NodeId) -> Arc<Self> {
         let (channel, stats) = (Channel::InProcess(cluster, node), Arc::default());
-        Arc::new(NodeConnection { channel, stats })
+        Self::over(channel, stats)
+    }
+
+    fn over(channel: Channel, stats: Arc<PeerStats>) -> Arc<Self> {
+        Arc::new(NodeConnection {
+            channel,
+            large_bytes: Arc::new(Semaphore::new(LARGE_BYTES_MAX)),
+            stats,
+        })
+    }
+
+    /// Waits until a large request may be sent. Keep the permit until the response arrives.
+    pub(crate) async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
+        let bytes = bytes.clamp(INLINE_MAX, LARGE_BYTES_MAX) as u32;
+        let permit = Arc::clone(&self.large_bytes).acquire_many_owned(bytes);
+        permit.await.expect("this semaphore is never closed")
     }
 
     fn is_open(&self) -> bool {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use quorate_protocol::{Answer, Header, Refusal, Request};
 use quorate_ring::NodeId;
+use quorate_transport::INLINE_MAX;
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::{Client, ClusterView};
@@ -89,10 +90,22 @@ impl Client {
         };
         let is_read = RpcKind::of(&request) == Some(RpcKind::Read);
         let region = progress.region.clone();
+        let bytes = request.bytes();
         while let Some(node) = progress.next() {
             let link = &view.links[&node];
             let Some(connected) = self.connected(view, node, progress, deadline).await else {
                 return Err(progress.timeout_error(timeout, false));
+            };
+            let _permit = match &connected {
+                // The frame is larger than the request's data.
+                Ok(open) if bytes > INLINE_MAX / 2 => {
+                    let permit = Box::pin(timeout_at(deadline, open.reserve(bytes))).await;
+                    let Ok(permit) = permit else {
+                        return Err(progress.timeout_error(timeout, false));
+                    };
+                    Some(permit)
+                }
+                _ => None,
             };
             if shared.regions().has_left(&region) {
                 let reason = Unsent::retryable("its region is down");

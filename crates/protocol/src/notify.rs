@@ -43,7 +43,7 @@ pub enum Topic {
     Messages,
 }
 
-/// Asks for the notifications after a position. The node answers after about a second if there are
+/// Asks for the notifications after a position. The node answers after its wait time if there are
 /// none.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
@@ -61,7 +61,7 @@ pub struct LongPoll {
     /// For how many milliseconds the caller has been listening. Without a position in the present
     /// run of the node, it gets the messages of this time.
     pub age_ms: u64,
-    /// How long the node waits for notifications, in milliseconds. It clamps this to 1 to 3 s.
+    /// How long the node waits for changes, in milliseconds. It clamps this to 1 to 3 s.
     pub wait_ms: u32,
 }
 

@@ -97,6 +97,7 @@ impl Overview {
         let catching_up = regions::notes(&links);
         let last_backup = concerns::backups::last(&nodes);
         let refusals = concerns::redis::refusals(&nodes);
+        let offenders = concerns::overload::offenders(&nodes);
         let mut concerns = concerns::concerns(&nodes, &regions, &links, status, now_s);
         concerns.splice(
             0..0,
@@ -119,6 +120,7 @@ impl Overview {
                 .chain(catching_up)
                 .chain(last_backup)
                 .chain(refusals)
+                .chain(offenders)
                 .chain(concerns::expired::notes(status))
                 .chain(concerns::buckets::superseded(status))
                 .chain(missing_upgrade(status, layout))

@@ -1,6 +1,7 @@
 //! Memory accounting for the frames of a client connection, against limits that the caller sets.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -24,6 +25,12 @@ pub trait Budget: Send + Sync {
     /// The response to a received frame that had no room, given its first bytes. With `None`, the
     /// connection is closed.
     fn rejection(&self, head: &[u8]) -> Option<Bytes>;
+
+    /// An interval, and how many bytes of an unfinished frame must arrive in each.
+    fn min_rate(&self) -> (Duration, usize);
+
+    /// Reports that a frame was slower. Returns the reason for closing the connection.
+    fn report_too_slow(&self) -> &'static str;
 }
 
 /// Reserved memory. Dropping it releases the memory.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -85,7 +86,7 @@ pub(crate) struct Link {
     remote: SocketAddr,
     max_large_frames: u32,
     /// The receive window in bytes, once the peer is admitted.
-    window: OnceLock<usize>,
+    window: AtomicUsize,
     /// Set before this side closes the connection, because QUIC does not store the reason.
     local_reason: OnceLock<CloseReason>,
     log_throttle: Arc<LogThrottle>,
@@ -110,8 +111,8 @@ impl Link {
 
     /// Lifts the restrictions of [`Tuning::client_window`].
     fn admit(&self, window_bytes: usize) {
-        let bytes = *self.window.get_or_init(|| window_bytes);
-        self.quic.set_receive_window(window(bytes));
+        self.window.store(window_bytes, Ordering::Relaxed);
+        self.quic.set_receive_window(window(window_bytes));
         self.quic
             .set_max_concurrent_uni_streams(self.max_large_frames.into());
     }
@@ -119,7 +120,8 @@ impl Link {
     /// Lets the peer send this many bytes beyond its window, once. quinn grants the credit of a
     /// larger window at once, and shrinks a window only as bytes are read.
     pub(crate) fn grant_credit(&self, bytes: usize) {
-        if let Some(&usual) = self.window.get() {
+        let usual = self.window.load(Ordering::Relaxed);
+        if usual > 0 {
             self.quic.set_receive_window(window(usual + bytes));
             self.quic.set_receive_window(window(usual));
         }
@@ -204,7 +206,7 @@ impl Connection {
             peer,
             remote,
             max_large_frames: tuning.max_large_frames,
-            window: OnceLock::new(),
+            window: AtomicUsize::new(0),
             local_reason: OnceLock::new(),
             log_throttle,
         });
@@ -412,17 +414,11 @@ impl Sender {
             })
     }
 
-    /// Charges the frames of a client's connection to a budget, and sets its receive window. Only
-    /// the first call has an effect. See [`Tuning::client_window`].
+    /// Charges the frames of a client's connection to a budget, and sets its receive window. Later
+    /// calls change only the window. See [`Tuning::client_window`].
     pub fn set_budget(&self, budget: Arc<dyn Budget>, window_bytes: usize) {
         let _ = self.link.outbox.budget.set(budget);
         self.link.admit(window_bytes);
-    }
-
-    /// Number of bytes received in UDP packets.
-    #[must_use]
-    pub fn received_bytes(&self) -> u64 {
-        self.link.quic.stats().udp_rx.bytes
     }
 
     /// Queued bytes that QUIC has not accepted yet. This shows how far the peer is behind.

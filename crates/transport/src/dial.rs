@@ -154,6 +154,7 @@ pub(crate) async fn dial(
             .map_err(Failure::read)?;
         let peer_max_frame =
             frame::read_preamble(&preamble).map_err(|error| Failure::Other(error.to_string()))?;
+        gate.on_accepted(&peer);
         Ok(Established {
             quic,
             send,

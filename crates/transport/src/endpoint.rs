@@ -1,5 +1,6 @@
 //! An endpoint: a UDP port with an identity. It dials connections and, on a node, accepts them.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -308,6 +309,11 @@ impl Endpoint {
     /// accepts nor opens new ones.
     pub fn revoke(&self, revocations: &Revocations) {
         self.shared.gate.revoke(revocations);
+    }
+
+    /// Sets the nodes whose rejections count for [`Endpoint::own_revocation`]. By default, all do.
+    pub fn set_members(&self, members: BTreeSet<u64>) {
+        self.shared.gate.set_members(members);
     }
 
     /// All revocations that were added.

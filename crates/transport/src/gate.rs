@@ -1,7 +1,8 @@
 //! Enforces revocations: rejects revoked peers in both directions before the first frame, and
 //! closes their open connections.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::Revocations;
 use tokio::sync::watch;
@@ -42,18 +43,33 @@ struct Rejection {
     own_enrollment: u64,
 }
 
+/// What the dialled members have said about this endpoint.
+#[derive(Default)]
+struct Standing {
+    /// `None` if all nodes count as members, as for a client.
+    members: Option<BTreeSet<u64>>,
+    rejection: Option<Rejection>,
+}
+
+impl Standing {
+    fn is_member(&self, peer: &PeerName) -> bool {
+        let members = self.members.as_ref();
+        members.is_none_or(|all| matches!(&peer.identity, Identity::Node(id) if all.contains(id)))
+    }
+}
+
 /// The revocations that an endpoint knows. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Gate {
     revocations: watch::Sender<Arc<Revocations>>,
-    rejection: Arc<Mutex<Option<Rejection>>>,
+    standing: Arc<Mutex<Standing>>,
 }
 
 impl Gate {
     pub(crate) fn new() -> Gate {
         Gate {
             revocations: watch::Sender::new(Arc::default()),
-            rejection: Arc::default(),
+            standing: Arc::default(),
         }
     }
 
@@ -96,19 +112,64 @@ impl Gate {
         });
     }
 
-    /// Records that a node has rejected this endpoint as revoked.
-    pub(crate) fn on_rejected(&self, by: PeerName, own_enrollment: u64) {
-        let rejection = self.rejection.lock();
-        *rejection.unwrap_or_else(PoisonError::into_inner) = Some(Rejection { by, own_enrollment });
+    fn standing(&self) -> MutexGuard<'_, Standing> {
+        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this endpoint is revoked. The claim of a node that is revoked itself does not count.
+    pub(crate) fn set_members(&self, members: BTreeSet<u64>) {
+        self.standing().members = Some(members);
+    }
+
+    /// Records that a node has rejected this endpoint as revoked.
+    pub(crate) fn on_rejected(&self, by: PeerName, own_enrollment: u64) {
+        let mut standing = self.standing();
+        if standing.is_member(&by) {
+            standing.rejection = Some(Rejection { by, own_enrollment });
+        }
+    }
+
+    /// Records that a node has accepted this endpoint.
+    pub(crate) fn on_accepted(&self, by: &PeerName) {
+        let mut standing = self.standing();
+        if standing.is_member(by) {
+            standing.rejection = None;
+        }
+    }
+
+    /// Whether this endpoint is revoked. A rejection counts while its sender is a valid member.
     pub(crate) fn is_revoked(&self, own: &PeerName) -> bool {
-        let all = self.revocations();
-        let rejection = self.rejection.lock();
-        let rejection = rejection.unwrap_or_else(PoisonError::into_inner);
-        let counts =
-            |one: &Rejection| one.own_enrollment == own.enrollment && !one.by.is_revoked(&all);
-        own.is_revoked(&all) || rejection.as_ref().is_some_and(counts)
+        let (all, standing) = (self.revocations(), self.standing());
+        let counts = |one: &Rejection| {
+            one.own_enrollment == own.enrollment
+                && standing.is_member(&one.by)
+                && !one.by.is_revoked(&all)
+        };
+        own.is_revoked(&all) || standing.rejection.as_ref().is_some_and(counts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_members_decide_whether_this_node_is_revoked() {
+        let node = |id| PeerName {
+            cluster: 1,
+            identity: Identity::Node(id),
+            enrollment: 0,
+        };
+        let gate = Gate::new();
+        gate.set_members([1, 2, 3].into());
+        gate.on_rejected(node(9), 0);
+        assert!(!gate.is_revoked(&node(1)));
+        gate.on_rejected(node(2), 0);
+        gate.on_accepted(&node(9));
+        assert!(gate.is_revoked(&node(1)));
+        gate.on_accepted(&node(3));
+        assert!(!gate.is_revoked(&node(1)));
+        gate.on_rejected(node(2), 0);
+        gate.set_members([1, 3].into());
+        assert!(!gate.is_revoked(&node(1)));
     }
 }

@@ -2,6 +2,7 @@
 //! opens. Complete frames wait in a channel for the receiver.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::RecvStream;
@@ -84,7 +85,7 @@ async fn read_one(
         let bytes = batch::check_lengths(length, unpacked).map_err(Failure::Violation)?;
         let memory = length.max(unpacked) * BATCH_MEMORY;
         let share = share(budget, memory.min(total)).await?;
-        let body = read_body(stream, bytes).await?;
+        let body = read_body(stream, bytes, |_| {}).await?;
         let bodies = batch::unpack(body, unpacked, max).map_err(Failure::Violation)?;
         return Ok(Large {
             bodies,
@@ -93,7 +94,7 @@ async fn read_one(
     }
     let length = frame::check_length(announced, max).map_err(Failure::Violation)?;
     let share = share(budget, announced).await?;
-    let body = read_body(stream, length).await?;
+    let body = read_body(stream, length, |_| {}).await?;
     Ok(Large {
         bodies: vec![body.freeze()],
         _share: Some(share),
@@ -125,7 +126,27 @@ async fn read_within(
         return Err(Failure::Rejected);
     }
     link.grant_credit(length);
-    let body = read_body(stream, length).await?;
+    let (interval, min) = budget.min_rate();
+    let received = AtomicUsize::new(0);
+    let count = |bytes: usize| {
+        received.fetch_add(bytes, Ordering::Relaxed);
+    };
+    let too_slow = async {
+        loop {
+            tokio::time::sleep(interval).await;
+            if received.swap(0, Ordering::Relaxed) < min {
+                break;
+            }
+        }
+    };
+    let body = tokio::select! {
+        biased;
+        body = read_body(stream, length, count) => body?,
+        () = too_slow => {
+            link.close_for(budget.report_too_slow());
+            return Err(Failure::Lost);
+        }
+    };
     Ok(Large {
         bodies: vec![attach(reservation, body.freeze())],
         _share: None,
@@ -148,7 +169,11 @@ async fn read_number(stream: &mut RecvStream) -> Result<u32, Failure> {
 }
 
 /// Reads the rest of a stream, which must have this length.
-async fn read_body(mut stream: RecvStream, length: usize) -> Result<BytesMut, Failure> {
+async fn read_body(
+    mut stream: RecvStream,
+    length: usize,
+    on_read: impl Fn(usize),
+) -> Result<BytesMut, Failure> {
     let mut body = BytesMut::with_capacity(length.min(FIRST));
     while body.len() < length {
         if body.len() == body.capacity() {
@@ -157,7 +182,7 @@ async fn read_body(mut stream: RecvStream, length: usize) -> Result<BytesMut, Fa
         let room = (length - body.len()).min(body.capacity() - body.len());
         match stream.read_buf(&mut (&mut body).limit(room)).await {
             Ok(0) => return Err(Failure::Violation(Violation::Truncated)),
-            Ok(_) => {}
+            Ok(bytes) => on_read(bytes),
             Err(error) => return Err(broken(&error)),
         }
     }

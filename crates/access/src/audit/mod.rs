@@ -2,7 +2,8 @@
 //!
 //! It has administrative requests, and authentication and authorization failures. All lines have
 //! the target [`TARGET`] and [bounded](bounded()) fields. Failures are rate-limited per process,
-//! because a process has one log. A request that may have changed something is always logged.
+//! because a process has one log. So are changes of buckets, at a much higher rate, because
+//! tenants can make them. Any other request that may have changed something is always logged.
 
 mod operation;
 mod throttle;
@@ -154,8 +155,7 @@ impl<'a> Actor<'a> {
         outcome: Outcome,
         reason: Option<&dyn Display>,
     ) {
-        let is_failure = !matches!(outcome, Outcome::Ok | Outcome::Unknown);
-        if is_failure && !throttle::allows(self, outcome) {
+        if !throttle::allows(self, on_behalf_of, operation.action, outcome) {
             return;
         }
         let message = match outcome {

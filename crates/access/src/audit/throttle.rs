@@ -1,4 +1,4 @@
-//! A fixed-window rate limit for failures in the audit log.
+//! A fixed-window rate limit for failures and bucket changes in the audit log.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,14 +7,21 @@ use std::thread;
 use std::time::Duration;
 
 use super::{Actor, Outcome, Protocol, TARGET, bounded};
+use crate::has_all_roles;
 
 const WINDOW: Duration = Duration::from_secs(60);
 
 /// The lines per source, class and window.
 const LINES_MAX: u64 = 10;
 
-/// The sources per class and window. Further ones share [`Source::Other`].
+/// The same for bucket changes that may have taken effect.
+const CHANGE_LINES_MAX: u64 = 1_000;
+
+/// The sources per class and window. Further ones share the default [`Source`].
 const SOURCES_MAX: usize = 128;
+
+/// Further sources of a credential count as one, so that it cannot displace other credentials.
+const CREDENTIAL_SOURCES_MAX: usize = 8;
 
 /// Classes have separate limits. So handshakes from forged addresses hide no wrong tokens, and
 /// anonymous clients hide no failures of credentials.
@@ -23,30 +30,51 @@ struct Class {
     protocol: Protocol,
     outcome: Outcome,
     has_credential: bool,
+    /// The action of a bucket change, so that a flood of creations hides no drop.
+    change: Option<&'static str>,
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Source {
-    Credential(String),
+impl Class {
+    /// `None` if the line is never suppressed.
+    fn of(actor: Actor<'_>, action: &'static str, outcome: Outcome) -> Option<Class> {
+        let is_change = matches!(outcome, Outcome::Ok | Outcome::Unknown);
+        let is_exempt =
+            !action.starts_with("bucket.") || actor.credential.is_some_and(has_all_roles);
+        (!(is_change && is_exempt)).then_some(Class {
+            protocol: actor.protocol,
+            outcome,
+            has_credential: actor.credential.is_some(),
+            change: is_change.then_some(action),
+        })
+    }
+
+    fn lines_max(self) -> u64 {
+        self.change.map_or(LINES_MAX, |_| CHANGE_LINES_MAX)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+struct Source {
+    credential: Option<String>,
+    on_behalf_of: Option<String>,
     /// An IPv4 address, or the /64 network of an IPv6 address.
-    Network(IpAddr),
-    Other,
+    network: Option<IpAddr>,
 }
 
 impl Source {
-    fn of(actor: Actor<'_>) -> Source {
-        match (actor.credential, actor.address.map(|ip| ip.to_canonical())) {
-            (Some(name), _) => Source::Credential(bounded(name)),
-            (None, Some(IpAddr::V6(ip))) => {
-                Source::Network(IpAddr::V6((ip.to_bits() >> 64 << 64).into()))
-            }
-            (None, Some(ip)) => Source::Network(ip),
-            (None, None) => Source::Other,
+    fn of(actor: Actor<'_>, on_behalf_of: Option<&str>) -> Source {
+        Source {
+            credential: actor.credential.map(bounded),
+            on_behalf_of: on_behalf_of.map(str::to_owned),
+            network: actor.address.map(|ip| match ip.to_canonical() {
+                IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() >> 64 << 64).into()),
+                v4 => v4,
+            }),
         }
     }
 }
 
-/// The failure counts of the current window.
+/// The line counts of the current window.
 struct Window {
     counts: BTreeMap<Class, BTreeMap<Source, u64>>,
     has_timer: bool,
@@ -58,27 +86,28 @@ impl Window {
         has_timer: false,
     };
 
-    /// Counts a failure, and returns whether to log it.
-    fn count(&mut self, actor: Actor<'_>, outcome: Outcome) -> bool {
-        let class = Class {
-            protocol: actor.protocol,
-            outcome,
-            has_credential: actor.credential.is_some(),
-        };
+    /// Counts a line, and returns whether to log it.
+    fn count(&mut self, class: Class, mut source: Source) -> bool {
         let sources = self.counts.entry(class).or_default();
-        let mut source = Source::of(actor);
+        if class.has_credential && !sources.contains_key(&source) {
+            let own = sources.keys().filter(|s| s.credential == source.credential);
+            if own.count() >= CREDENTIAL_SOURCES_MAX {
+                (source.on_behalf_of, source.network) = (None, None);
+            }
+        }
         if sources.len() >= SOURCES_MAX && !sources.contains_key(&source) {
-            source = Source::Other;
+            source = Source::default();
         }
         let count = sources.entry(source).or_default();
         *count += 1;
-        *count <= LINES_MAX
+        *count <= class.lines_max()
     }
 
     fn suppressed(&self) -> impl Iterator<Item = (&Class, &Source, u64)> {
         self.counts.iter().flat_map(|(class, sources)| {
-            let over_limit = sources.iter().filter(|(_, count)| **count > LINES_MAX);
-            over_limit.map(move |(source, count)| (class, source, count - LINES_MAX))
+            let max = class.lines_max();
+            let over_limit = sources.iter().filter(move |(_, count)| **count > max);
+            over_limit.map(move |(source, count)| (class, source, count - max))
         })
     }
 }
@@ -88,8 +117,16 @@ fn current() -> MutexGuard<'static, Window> {
     CURRENT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Counts a failure, and returns whether to log it. The first failure begins a window.
-pub(super) fn allows(actor: Actor<'_>, outcome: Outcome) -> bool {
+/// Counts a line, and returns whether to log it. The first counted line begins a window.
+pub(super) fn allows(
+    actor: Actor<'_>,
+    on_behalf_of: Option<&str>,
+    action: &'static str,
+    outcome: Outcome,
+) -> bool {
+    let Some(class) = Class::of(actor, action, outcome) else {
+        return true;
+    };
     let mut window = current();
     if !window.has_timer {
         // The counts must be logged even if no further failure follows. The timer is a thread,
@@ -100,22 +137,19 @@ pub(super) fn allows(actor: Actor<'_>, outcome: Outcome) -> bool {
         });
         window.has_timer = timer.is_ok();
     }
-    window.count(actor, outcome)
+    window.count(class, Source::of(actor, on_behalf_of))
 }
 
 /// Logs how many lines were suppressed, and resets the rate limit. Call it before the process ends.
 pub fn flush() {
     let window = std::mem::replace(&mut *current(), Window::EMPTY);
     for (class, source, suppressed) in window.suppressed() {
-        let (credential, address) = match source {
-            Source::Credential(name) => (Some(name.as_str()), None),
-            Source::Network(address) => (None, Some(tracing::field::display(address))),
-            Source::Other => (None, None),
-        };
         tracing::warn!(
             target: TARGET,
-            credential,
-            address,
+            credential = source.credential.as_deref(),
+            on_behalf_of = source.on_behalf_of.as_deref(),
+            address = source.network.map(tracing::field::display),
+            action = class.change,
             protocol = class.protocol.name(),
             outcome = class.outcome.name(),
             suppressed,
@@ -134,7 +168,8 @@ mod tests {
             address: Some(address),
             protocol: Protocol::Http,
         };
-        window.count(actor, Outcome::Unauthenticated)
+        let class = Class::of(actor, "authenticate", Outcome::Unauthenticated);
+        window.count(class.unwrap(), Source::of(actor, None))
     }
 
     #[test]
@@ -144,6 +179,7 @@ mod tests {
             let is_logged = u64::from(host) < LINES_MAX;
             let same_network = IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]);
             assert_eq!(fail(&mut window, None, same_network), is_logged);
+            let is_logged = u64::from(host) < CREDENTIAL_SOURCES_MAX as u64 + LINES_MAX;
             let anywhere = IpAddr::V4(u32::from(host).into());
             assert_eq!(fail(&mut window, Some("shop"), anywhere), is_logged);
         }
@@ -151,7 +187,7 @@ mod tests {
         assert!(fail(&mut window, None, other));
         assert!(fail(&mut window, Some("importer"), other));
         let counts = Vec::from_iter(window.suppressed().map(|(_, _, count)| count));
-        assert_eq!(counts, [990, 990]);
+        assert_eq!(counts, [990, 982]);
     }
 
     #[test]

@@ -193,12 +193,17 @@ pub(crate) fn now_s() -> u64 {
 
 /// Reads the credentials, and the context to replace them.
 pub(crate) async fn read(client: &Client) -> Result<(AccessTable, Option<bytes::Bytes>), Failure> {
+    read_from(client, Quorum::Local).await
+}
+
+/// Like [`read`], with this quorum.
+pub(crate) async fn read_from(
+    client: &Client,
+    quorum: Quorum,
+) -> Result<(AccessTable, Option<bytes::Bytes>), Failure> {
     // Fallbacks may not have the table, so only primaries count.
-    let found = client
-        .bucket(CLUSTER_BUCKET)
-        .get(ACCESS_KEY)
-        .pr(Quorum::Local)
-        .await;
+    let bucket = client.bucket(CLUSTER_BUCKET);
+    let found = bucket.get(ACCESS_KEY).r(quorum).pr(quorum).await;
     let Some(found) = found.map_err(Failure::new)? else {
         return Ok((AccessTable::default(), None));
     };

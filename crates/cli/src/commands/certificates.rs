@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Subcommand;
 use quorate_access::{AccessTable, OPERATOR};
 use quorate_client::Pem;
-use quorate_protocol::CertificateTimes;
-use quorate_ring::NodeSpec;
+use quorate_protocol::{CertificateTimes, Revocations};
+use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::Membership;
 use quorate_trust::{Authority, Certificate, CertificateClient, Files, Identity};
 use serde::Serialize;
@@ -98,7 +98,8 @@ struct Renew {
 /// The name `cli` needs no --role, and no valid certificate. It restores an administrator's access.
 ///
 /// Any other name without --role is a node that has lost its files or was removed. On its host,
-/// node.pem and node.key replace the certificate and the key that its configuration names.
+/// node.pem and node.key replace the certificate and the key that its configuration names. A
+/// removed node's previous certificate is revoked.
 #[derive(clap::Args)]
 struct Issue {
     /// The name of the client or the node
@@ -406,10 +407,16 @@ impl Issue {
             return self.for_client(&ca, &authority, valid, format);
         }
         let identity = quorate_server::admitted_identity(&ca, &self.name).map_err(Failure::new)?;
-        let enrollment = self.current_enrollment(&ca, &authority, &identity);
+        let files = Files::in_dir(&self.dir, "node");
+        if files.key.exists() || files.certificate.exists() {
+            return Err(Failure::new(format!(
+                "node.pem or node.key exists already in {}: choose another directory",
+                self.dir.display()
+            )));
+        }
+        let enrollment = self.begin_enrollment(&ca, &authority, &identity)?;
         quorate_server::issue(&ca, &self.name, enrollment, valid, &self.dir)
             .map_err(Failure::new)?;
-        let files = Files::in_dir(&self.dir, "node");
         let (certificate, key) = (written(&files, &authority), files.key);
         match format {
             Format::Json => {
@@ -425,9 +432,15 @@ impl Issue {
     }
 
     /// Asks the nodes with the CA's key if there is one, so that no client certificate is needed.
-    fn current_enrollment(&self, ca: &Path, authority: &Authority, identity: &Identity) -> u64 {
-        if let Some(enrollment) = self.enrollment {
-            return enrollment;
+    /// Revokes the previous enrollment of a former member.
+    fn begin_enrollment(
+        &self,
+        ca: &Path,
+        authority: &Authority,
+        identity: &Identity,
+    ) -> Result<u64, Failure> {
+        if let (Some(enrollment), Identity::Client(_)) = (self.enrollment, identity) {
+            return Ok(enrollment);
         }
         let mut addresses = match self.cluster.load() {
             Ok(config) => config.endpoints,
@@ -438,21 +451,45 @@ impl Issue {
                 addresses.push(node.quic);
             }
         }
-        let current = runtime::block_on(async {
-            if authority.is_external() {
-                enrollment::ask(&self.cluster.connect().await?, identity).await
+        runtime::block_on(Box::pin(async {
+            let client = if authority.is_external() {
+                self.cluster.connect().await
             } else {
-                enrollment::current(authority, &addresses, identity).await
+                enrollment::connect(authority, &addresses).await
+            };
+            match (client, identity) {
+                (Ok(client), Identity::Node(id)) => {
+                    // A node that waits for its cluster knows no layouts.
+                    if client.layouts().await.is_err() {
+                        return self.offline_enrollment(ca);
+                    }
+                    enrollment::for_node(&client, NodeId(*id), self.enrollment).await
+                }
+                (Ok(client), Identity::Client(_)) => enrollment::ask(&client, identity).await,
+                (Err(_), _) => self.offline_enrollment(ca),
             }
-        });
-        current.unwrap_or_else(|_| {
+        }))
+    }
+
+    /// The enrollment if no node is reachable.
+    fn offline_enrollment(&self, ca: &Path) -> Result<u64, Failure> {
+        let Some(enrollment) = self.enrollment else {
             output::remark(&format!(
                 "Using enrollment 0, because no node could be asked. If {} was ever revoked, \
                  repeat this with --enrollment.",
                 self.name
             ));
-            0
-        })
+            return Ok(0);
+        };
+        // The node's removal would not revoke a higher one.
+        let version = membership(ca)?.version;
+        if enrollment >= Revocations::enrollment_at(version + 1) {
+            return Err(Failure::Usage(format!(
+                "enrollment too high for the recorded layout version {version}: start another \
+                 node, and omit --enrollment"
+            )));
+        }
+        Ok(enrollment)
     }
 
     /// Writes the files of a client, and adds its roles to the access table.
@@ -494,7 +531,7 @@ impl Issue {
         if self.grant.roles.is_empty() {
             let membership = membership(ca)?;
             let identity = Identity::Client(OPERATOR.to_owned());
-            let enrollment = self.current_enrollment(ca, authority, &identity);
+            let enrollment = self.begin_enrollment(ca, authority, &identity)?;
             let layout = membership.layout();
             quorate_server::issue_client(ca, OPERATOR, enrollment, valid, layout, &self.dir)
                 .map_err(Failure::new)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_access::CredentialKind;
 use quorate_client::{Client, ClientConfig};
 use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, Revocations};
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, NodeSpec};
 use quorate_trust::{Authority, Identity};
 
 use super::access;
@@ -13,6 +13,9 @@ use crate::failure::Failure;
 
 /// The lifetime of the certificate that a command signs for itself. It cannot be revoked.
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// How long a node that joins again may take to respond.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects as the holder of the CA key, who has all roles.
 pub(crate) async fn connect(
@@ -46,8 +49,7 @@ pub(crate) async fn ask(client: &Client, identity: &Identity) -> Result<u64, Fai
     })
 }
 
-/// The enrollment of a node whose files are gone. Unless it is a member, its previous enrollment
-/// is revoked first, because it would become valid for the new member too.
+/// As [`for_node`], for a node that joins afterwards. Fails while it is still leaving.
 pub(crate) async fn for_new_volume(
     authority: &Authority,
     addresses: &[String],
@@ -55,15 +57,65 @@ pub(crate) async fn for_new_volume(
 ) -> Result<u64, Failure> {
     let client = connect(authority, addresses).await?;
     let known = client.layouts().await.map_err(Failure::new)?;
-    let revoked = client.latest_revocations().await.map_err(Failure::new)?;
-    let mut past_members = known.history.iter().flat_map(|past| &past.nodes);
-    if known.live.newest().node(node).is_some() || past_members.all(|past| past.id != node) {
-        return Ok(revoked.node(node));
+    if known.live.node(node).is_some() && known.live.newest().node(node).is_none() {
+        return Err(Failure::new("its removal is still in progress"));
     }
+    for_node(&client, node, None).await
+}
+
+/// The enrollment of a node's new certificate. A former member's previous enrollment is revoked
+/// first, because it would become valid for the new member too. Fails if `expected` differs.
+pub(crate) async fn for_node(
+    client: &Client,
+    node: NodeId,
+    expected: Option<u64>,
+) -> Result<u64, Failure> {
+    let known = client.layouts().await.map_err(Failure::new)?;
+    let revoked = client.latest_revocations().await.map_err(Failure::new)?;
     let mut previous = Revocations::default();
-    previous.revoke_node(node, revoked.node(node).max(after_removal(&known)));
-    revoke_somewhere(&client, &previous).await?;
-    Ok(previous.node(node))
+    if last_layout(&known, node).is_some() {
+        previous.revoke_node(node, after_removal(&known));
+    }
+    let valid = revoked.node(node).max(previous.node(node));
+    if expected.is_some_and(|number| number != valid) {
+        return Err(Failure::Usage(format!(
+            "wrong enrollment: the cluster expects {valid}; omit --enrollment"
+        )));
+    }
+    if !previous.is_empty() {
+        revoke_somewhere(client, &previous).await?;
+    }
+    Ok(valid)
+}
+
+/// The version of a former member's last layout. `None` for other nodes.
+fn last_layout(known: &KnownLayouts, node: NodeId) -> Option<u64> {
+    let history = known.history.iter();
+    let with_node = history.filter(|past| past.nodes.iter().any(|spec| spec.id == node));
+    let last = with_node.map(|past| past.version).max();
+    last.filter(|_| known.live.node(node).is_none())
+}
+
+/// Checks that a node that was removed or revoked runs with a new enrollment. A late revocation of
+/// the old one then cannot affect the new member.
+pub(crate) async fn check_can_join(
+    client: &Client,
+    known: &KnownLayouts,
+    node: &NodeSpec,
+) -> Result<(), Failure> {
+    let revoked = client.revocations().await.map_err(Failure::new)?;
+    let valid = revoked.node(node.id);
+    let last = last_layout(known, node.id);
+    let keeps_old = last.is_some_and(|last| valid < Revocations::enrollment_at(last + 1));
+    // The client does not connect to a revoked node.
+    if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
+        return Err(Failure::new(format!(
+            "{0} was removed or revoked, and does not respond with a new certificate: start it \
+             with the files of `quorate certificates issue {0} DIR`",
+            node.name
+        )));
+    }
+    Ok(())
 }
 
 /// The enrollment of a client with an entry in the access table.

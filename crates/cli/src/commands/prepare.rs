@@ -102,7 +102,16 @@ impl Prepare {
         };
         let (authority, seeds, node) = (container.authority(), container.seeds(), &container.node);
         let enrollment = if container.is_founder {
-            current_enrollment(container, &Identity::Node(node.id.0)).await
+            let current = enrollment::current(authority, &seeds, &Identity::Node(node.id.0)).await;
+            // It cannot wait, because no node responds in a new cluster.
+            current.unwrap_or_else(|why| {
+                output::remark(&format!(
+                    "Using enrollment 0, as for a new cluster: {why}. If {} was ever revoked, \
+                     delete its volume again while another node runs.",
+                    self.name
+                ));
+                0
+            })
         } else {
             self.retry(|| enrollment::for_new_volume(authority, &seeds, node.id))
                 .await
@@ -128,10 +137,15 @@ impl Prepare {
     }
 
     async fn write_client(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
-        // If all pods start at the same time, no node responds.
-        let saved = saved_revocations(&self.dir.join(&self.name).join("data")).client(OPERATOR);
-        let current = current_enrollment(container, &Identity::Client(OPERATOR.to_owned())).await;
-        let written = container.write_client(dir, saved.max(current));
+        let (seeds, cli) = (container.seeds(), Identity::Client(OPERATOR.to_owned()));
+        let current = enrollment::current(container.authority(), &seeds, &cli).await;
+        // If all pods start at the same time, no node responds. The limit keeps a forged number
+        // revocable.
+        let enrollment = current.unwrap_or_else(|_| {
+            let saved = saved_revocations(&self.dir.join(&self.name).join("data"));
+            saved.client(OPERATOR).min(u64::from(u32::MAX))
+        });
+        let written = container.write_client(dir, enrollment);
         written.map_err(Failure::new)
     }
 
@@ -150,11 +164,4 @@ impl Prepare {
             sleep(PAUSE).await;
         }
     }
-}
-
-/// 0 if no node responds, as in a new cluster.
-async fn current_enrollment(container: &Container, identity: &Identity) -> u64 {
-    let seeds = container.seeds();
-    let current = enrollment::current(container.authority(), &seeds, identity).await;
-    current.unwrap_or(0)
 }

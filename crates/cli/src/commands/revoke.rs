@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate_access::OPERATOR;
 use quorate_client::Client;
 use quorate_client::internal::RevokeOutcome;
-use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, Revocations};
+use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, NonMember, Quorum, Revocations};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_trust::Authority;
 use serde_json::json;
@@ -30,6 +30,11 @@ pub(crate) struct Revoke {
     /// The name of the credential or the node
     name: String,
 
+    /// What NAME is, if a credential and a node share it. A certificate is then revoked even if
+    /// `quorate access list` does not show it
+    #[arg(long, value_enum)]
+    kind: Option<Kind>,
+
     /// Authenticate with the CA key in this directory, instead of the certificate of client.toml
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
@@ -39,10 +44,11 @@ pub(crate) struct Revoke {
 }
 
 /// What a name stands for.
-struct Target {
-    revocations: Revocations,
-    /// The error to report after the revocations were sent.
-    failure: Option<Failure>,
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Kind {
+    Token,
+    Certificate,
+    Node,
 }
 
 impl Revoke {
@@ -60,11 +66,6 @@ impl Revoke {
                 output::remark(&format!("{node}: {why}"));
                 unconfirmed.push(node.as_str());
             }
-        }
-        if unconfirmed.len() == outcomes.len() {
-            return Err(Failure::new(format!(
-                "no node has confirmed the revocation of {name}: repeat the command"
-            )));
         }
         match format {
             Format::Json => output::json(&json!({ "revoked": name, "unconfirmed": unconfirmed })),
@@ -89,91 +90,151 @@ impl Revoke {
             }
         };
         let known = client.layouts().await.map_err(Failure::new)?;
-        let target = self.resolve(&client, &known).await?;
+        let running = client.status().await.map(|status| status.non_members);
+        let others = running.as_deref().unwrap_or_default();
+        let revoked = self.resolve(&client, &known, others).await?;
+        if revoked.nodes().next().is_none() && self.name != OPERATOR {
+            let marked = access::change(&client, |table| {
+                Ok(table.revoke(&self.name, access::now_s()))
+            });
+            if let Err(why) = marked.await {
+                output::remark(&format!("Backups may not include this revocation: {why}"));
+            }
+        }
         let members = known.live.all().flat_map(Layout::nodes);
         let members: BTreeMap<NodeId, NodeSpec> = members
             .filter(|node| !known.live.is_dead(node.id))
             .map(|node| (node.id, node.clone()))
             .collect();
         let members = Vec::from_iter(members.into_values());
-        let outcomes = client.revoke(&members, &target.revocations).await;
-        target.failure.map_or(Ok(outcomes), Err)
+        let mut outcomes = client.revoke(&members, &revoked).await;
+        // Only members spread revocations.
+        if outcomes.iter().all(|outcome| outcome.failure.is_some()) {
+            let why = outcomes.pop().and_then(|outcome| outcome.failure);
+            return Err(Failure::new(format!(
+                "no member has confirmed the revocation of {}: {}. Repeat the command",
+                self.name,
+                why.unwrap_or_default()
+            )));
+        }
+        let remains = |node: &&NonMember| !node.is_copy && revoked.node(node.id) == 0;
+        let others = Vec::from_iter(others.iter().filter(remains).map(spec_for_dialling));
+        outcomes.extend(client.revoke(&others, &revoked).await);
+        outcomes.extend(running.err().map(|why| RevokeOutcome {
+            node: "nodes outside the layout".to_owned(),
+            failure: Some(why.to_string()),
+        }));
+        Ok(outcomes)
     }
 
-    /// Finds what to revoke, and marks it in the access table.
-    async fn resolve(&self, client: &Client, known: &KnownLayouts) -> Result<Target, Failure> {
-        let name = self.name.as_str();
-        let before = client.latest_revocations().await.map_err(Failure::new)?;
-        let next_enrollment = before.client(name).saturating_add(1);
-        let mut target = Target {
-            revocations: Revocations::default(),
-            failure: None,
-        };
-        if name == OPERATOR {
-            target.revocations.revoke_client(name, next_enrollment);
-            return Ok(target);
-        }
-        // This includes entries that are marked already, so a repeated command finishes the work.
-        let mut listed = Revocations::default();
-        let marked = access::change(client, |table| {
-            listed = table.revocations_of(name);
-            Ok(table.revoke(name, access::now_s()))
-        })
-        .await;
-        for hash in listed.tokens().read() {
-            target.revocations.revoke_token(hash);
-        }
-        for (certificate, _) in listed.clients() {
-            let next = before.client(certificate).saturating_add(1);
-            target.revocations.revoke_client(certificate, next);
-        }
-        if matches!(marked, Ok(1..)) || !listed.without(&before).is_empty() {
-            return Ok(target);
-        }
-
-        let nodes = self.non_members(client, known).await?;
-        for id in &nodes {
-            let next = before.node(*id).saturating_add(1);
-            let next = next.max(enrollment::after_removal(known));
-            target.revocations.revoke_node(*id, next);
-        }
-        if nodes.is_empty() {
-            // The table may be unreadable, or the certificate's holder may have damaged it.
-            target.revocations.revoke_client(name, next_enrollment);
-            target.failure = Some(match marked {
-                Ok(_) => Failure::NotFound(format!(
-                    "there is no valid credential or node named {name}: see quorate access list"
-                )),
-                Err(why) => Failure::new(format!(
-                    "cannot look up {name} in the access table: {why}. Repeat the command"
-                )),
-            });
-        }
-        Ok(target)
-    }
-
-    /// The nodes with this name that have left or have not joined. Fails for a member.
-    async fn non_members(
+    /// Finds what to revoke. Changes nothing.
+    async fn resolve(
         &self,
         client: &Client,
         known: &KnownLayouts,
-    ) -> Result<BTreeSet<NodeId>, Failure> {
+        running: &[NonMember],
+    ) -> Result<Revocations, Failure> {
         let name = self.name.as_str();
-        if known.live.all().any(|one| one.node_by_name(name).is_some()) {
-            return Err(Failure::new(format!(
-                "{name} is a member: remove it with `quorate cluster leave {name}`, with --dead if \
-                 it is lost or compromised"
+        let before = client.latest_revocations().await.map_err(Failure::new)?;
+        let mut listed = Revocations::default();
+        let next_enrollment = before.client(name).saturating_add(1);
+        match (self.kind, name) {
+            (Some(Kind::Node), _) => {}
+            (Some(Kind::Certificate), _) | (None, OPERATOR) => {
+                listed.revoke_client(name, next_enrollment);
+            }
+            _ => listed = self.look_up(client).await?,
+        }
+        let pending = listed.without(&before);
+        let mut is_repeated = pending != listed || before.client(name) > 0;
+        let mut revoked = Revocations::default();
+        for hash in pending.tokens().read() {
+            revoked.revoke_token(hash);
+        }
+        for (certificate, _) in pending.clients() {
+            if self.kind != Some(Kind::Token) {
+                revoked.revoke_client(certificate, before.client(certificate).saturating_add(1));
+            }
+        }
+
+        let nodes = match self.kind {
+            None | Some(Kind::Node) => self.nodes(known, running)?,
+            Some(_) => BTreeSet::new(),
+        };
+        if !nodes.is_empty() && !revoked.is_empty() {
+            return Err(Failure::Usage(format!(
+                "{name} is the name of a credential and of a node: choose one with --kind"
             )));
         }
+        for id in nodes {
+            if known.live.node(id).is_some() {
+                return Err(Failure::new(format!(
+                    "{name} is a member: remove it with `quorate cluster leave {name}`, with \
+                     --dead if it is lost or compromised"
+                )));
+            }
+            is_repeated |= before.node(id) > 0;
+            let next = before.node(id).saturating_add(1);
+            revoked.revoke_node(id, next.max(enrollment::after_removal(known)));
+        }
+        if revoked.is_empty() {
+            return Err(Failure::NotFound(format!(
+                "there is no valid credential or node named {name}: see quorate access list"
+            )));
+        }
+        if is_repeated {
+            output::remark(&format!(
+                "{name} was revoked before. This also revokes any replacement issued since then."
+            ));
+        }
+        Ok(revoked)
+    }
+
+    /// The revocations of the access table's entries with this name. This includes entries that are
+    /// marked already, so a repeated command finishes the work.
+    async fn look_up(&self, client: &Client) -> Result<Revocations, Failure> {
+        let client = client.for_commands();
+        let mut found = access::read(&client).await;
+        if found.is_err() {
+            output::remark("No quorum: reading one replica, which may lack recent credentials.");
+            found = access::read_from(&client, Quorum::Count(1)).await;
+        }
+        let (table, _) = found.map_err(|why| {
+            Failure::new(format!(
+                "cannot read the access table: {why}. For a certificate or a node, add --kind"
+            ))
+        })?;
+        Ok(table.revocations_of(&self.name))
+    }
+
+    /// The present, former and admitted nodes with this name.
+    fn nodes(
+        &self,
+        known: &KnownLayouts,
+        running: &[NonMember],
+    ) -> Result<BTreeSet<NodeId>, Failure> {
         let file = self.cluster.file()?;
         let admitted = quorate_server::admitted(file.parent().unwrap_or(Path::new("")));
         // Not every operator may read the CA directory.
         let admitted = admitted.unwrap_or_default();
-        let running = client.status().await.map_err(Failure::new)?.non_members;
         let past = known.history.iter().flat_map(|past| &past.nodes);
-        let recorded = past.chain(&admitted).map(|node| (node.id, &node.name));
+        let members = known.live.all().flat_map(Layout::nodes).chain(past);
+        let recorded = members.chain(&admitted).map(|node| (node.id, &node.name));
         let all = recorded.chain(running.iter().map(|node| (node.id, &node.name)));
-        let named = all.filter(|(id, other)| *other == name && known.live.node(*id).is_none());
+        let named = all.filter(|(_, name)| **name == self.name);
         Ok(named.map(|(id, _)| id).collect())
+    }
+}
+
+fn spec_for_dialling(node: &NonMember) -> NodeSpec {
+    NodeSpec {
+        id: node.id,
+        name: node.name.clone(),
+        region: String::new(),
+        zone: String::new(),
+        weight: 1,
+        quic: node.quic.clone(),
+        http: node.http.clone(),
+        machine: None,
     }
 }

@@ -67,7 +67,7 @@ impl Client {
     pub async fn revoke(&self, nodes: &[NodeSpec], revoked: &Revocations) -> Vec<RevokeOutcome> {
         let revokes_itself = self
             .quic()
-            .is_some_and(|endpoint| endpoint.name().is_revoked(revoked));
+            .is_some_and(|endpoint| endpoint.credentials().name().is_revoked(revoked));
         let request = Request::Revoke(Box::new(revoked.clone()));
         let mut outcomes = Vec::new();
         for (node, response) in self.ask_each(nodes, request).await {

@@ -139,7 +139,18 @@ impl Quotas {
 
     /// Charges transferred bytes, even beyond the limit.
     pub fn charge_bytes(&self, credential: &str, count: usize) {
+        let Some(rate) = self.bytes.0 else {
+            return;
+        };
         let mut all = self.lock();
+        // Without a refill first, the next one may forgive this charge. For less than a
+        // millisecond of the rate, that is not worth reading the clock.
+        if (count as f64) < rate / 1_000.0
+            && let Some(left) = all.get_mut(credential)
+        {
+            left.bytes -= count as f64;
+            return;
+        }
         self.remaining_of(&mut all, credential, Instant::now())
             .bytes -= count as f64;
     }

@@ -266,15 +266,21 @@ impl Share {
         let (address, credential) = (self.address.as_ref(), self.credential.as_ref());
         let needed = amount.saturating_add(spare);
         let mut taken = self.of.lock();
-        let own = credential.map(|name| taken.by_credential.of(name).saturating_add(needed));
-        let fits = |used: usize, max: usize| {
-            let excess = used.saturating_add(needed).saturating_sub(max);
-            // Only credentials get the reserve, because an attacker can have many addresses.
-            excess <= own.map_or(0, |own| max.saturating_sub(own) / RESERVE_DIVISOR)
+        let fits_all = || {
+            let own = credential.map(|name| taken.by_credential.of(name).saturating_add(needed));
+            let fits = |used: usize, max: usize| {
+                let excess = used.saturating_add(needed).saturating_sub(max);
+                // Only credentials get the reserve, because an attacker can have many addresses.
+                excess <= own.map_or(0, |own| max.saturating_sub(own) / RESERVE_DIVISOR)
+            };
+            own.is_none_or(|own| own <= self.of.credential_max)
+                && fits(taken.all, self.of.max)
+                && address.is_none_or(|at| fits(taken.by_address.of(at), self.of.address_max))
         };
-        let has_room = own.is_none_or(|own| own <= self.of.credential_max)
-            && fits(taken.all, self.of.max)
-            && address.is_none_or(|at| fits(taken.by_address.of(at), self.of.address_max));
+        // Usually all clients together are below every limit, which needs no lookups.
+        let client_max = self.of.address_max.min(self.of.credential_max);
+        let total = taken.all.saturating_add(needed);
+        let has_room = total <= self.of.max.min(client_max) || fits_all();
         if has_room {
             taken.all += amount;
             taken.by_address.add(address, amount);

@@ -4,7 +4,7 @@ pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod buckets;
 pub(crate) mod expired;
-mod overload;
+pub(crate) mod overload;
 pub(crate) mod redis;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -239,8 +239,6 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
     }
     let overload = reported.traffic.overload.iter();
     concerns.extend(overload.flat_map(|overload| overload::concerns(overload, name)));
-    let offenders = reported.traffic.offenders.iter();
-    concerns.extend(offenders.map(|offender| overload::limit_reached(offender, name)));
     let certificate = &reported.certificate;
     if certificate.is_due(reported.clock_s) {
         concerns.push(format!(

@@ -2,6 +2,8 @@
 
 use quorate_protocol::{Offender, Overload};
 
+use crate::nodes::NodeOverview;
+
 /// The concerns about the node with this name.
 pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
     let client = match &overload.busiest_credential {
@@ -31,8 +33,18 @@ pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = 
     sheds.into_iter().chain(is_overdue)
 }
 
-/// The concern about a client that has reached a limit at this node.
-pub(super) fn limit_reached(offender: &Offender, node: &str) -> String {
+/// Notes about the clients that have reached a limit. They are not concerns, because any client
+/// could then fail `status --check`, and so block a rolling restart.
+pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<String> {
+    let mut notes = Vec::new();
+    for node in nodes {
+        let all = node.reported.iter().flat_map(|one| &one.traffic.offenders);
+        notes.extend(all.map(|offender| limit_reached(offender, &node.name)));
+    }
+    notes
+}
+
+fn limit_reached(offender: &Offender, node: &str) -> String {
     let times = match offender.count {
         1 => "once".to_owned(),
         count => format!("{count} times"),

@@ -39,7 +39,7 @@ const COMPACTIONS_MIN: usize = 2;
 const COMPACTIONS_MAX: usize = 4;
 
 /// A node accepts one QUIC client for this much of its memory. A hostile connection holds about a
-/// sixth of it outside the shared buffers: QUIC's state, its minimum window, and a read buffer.
+/// quarter of it outside the shared buffers: QUIC's state, and its minimum window and buffers.
 const MEMORY_PER_QUIC_CONNECTION: usize = 2 * MIB;
 const QUIC_CONNECTIONS_MIN: usize = 256;
 

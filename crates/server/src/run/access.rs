@@ -124,19 +124,31 @@ impl Access {
     }
 
     /// If the certificate of a new client is unknown, waits for the next read of the credentials.
-    pub(crate) async fn refresh_for_client(&self, name: &str) {
+    pub(crate) async fn refresh_for_client(&self, name: &str, enrollment: u64) {
         let found = self.find(|table| table.holder_of_certificate(name, now_s()));
         // If the table shows it as revoked, this is a newer enrollment.
-        if found.is_err() && !has_all_roles(name) {
+        let is_known = found.is_ok_and(|credential| credential.enrollment == enrollment);
+        if !is_known && !has_all_roles(name) {
             self.refresh().await;
         }
+    }
+
+    /// Whether the current credentials reject the client certificate with this name.
+    pub(crate) fn rejects_client(&self, name: &str) -> bool {
+        let checked = self.check_certificate(name, |_| Ok(()));
+        matches!(checked, Err(Refusal::NotAllowed(_)))
+    }
+
+    /// Whether the client certificate with this name has all roles, or a privilege.
+    pub(crate) fn client_has(&self, name: &str, privilege: fn(&Credential) -> bool) -> bool {
+        let found = self.find(|table| table.holder_of_certificate(name, now_s()));
+        has_all_roles(name) || found.is_ok_and(|credential| privilege(&credential))
     }
 
     /// The credential that a bearer token belongs to.
     pub(crate) fn of_token(&self, token: &str) -> Result<Arc<Credential>, Denied> {
         let revoked = self.revocations.borrow();
         self.find(|table| table.authenticate(token, &revoked, now_s()))
-            .map(Arc::new)
     }
 
     /// The name of the credential that a flow belongs to.
@@ -150,8 +162,8 @@ impl Access {
 
     fn find(
         &self,
-        find: impl FnOnce(&AccessTable) -> Result<&Credential, Denied>,
-    ) -> Result<Credential, Denied> {
+        find: impl FnOnce(&AccessTable) -> Result<&Arc<Credential>, Denied>,
+    ) -> Result<Arc<Credential>, Denied> {
         let known = self.known.borrow();
         let known = known.as_ref().ok_or(Denied::NotLoaded)?;
         match find(&known.table) {
@@ -172,10 +184,25 @@ impl Access {
         self.check_certificate(name, |credential| credential.authorize(header, request))
     }
 
+    /// Like [`Access::authorize_client`], and checks the certificate's enrollment.
+    pub(crate) fn authorize_enrolled(
+        &self,
+        name: &str,
+        enrollment: u64,
+        header: &mut Header,
+        request: &Request,
+    ) -> Result<(), Refusal> {
+        self.check_certificate(name, |credential| {
+            check_enrollment(credential, enrollment)?;
+            credential.authorize(header, request)
+        })
+    }
+
     /// Checks whether the client whose certificate has this name may exchange messages about the
     /// node's own certificate.
-    pub(crate) fn check_operator(&self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_operator(&self, name: &str, enrollment: u64) -> Result<(), Refusal> {
         self.check_certificate(name, |credential| {
+            check_enrollment(credential, enrollment)?;
             if credential.is_operator() {
                 Ok(())
             } else {
@@ -202,6 +229,18 @@ impl Access {
             ))),
         }
     }
+}
+
+/// The roles of an entry apply only to its own enrollment.
+fn check_enrollment(credential: &Credential, enrollment: u64) -> Result<(), Refusal> {
+    if credential.enrollment == enrollment {
+        return Ok(());
+    }
+    Err(Refusal::NotAllowed(format!(
+        "the client certificate '{}' is not accepted: it has enrollment {enrollment}, and the \
+         access table has {}; create a new one with `quorate certificates issue`",
+        credential.name, credential.enrollment
+    )))
 }
 
 fn now_s() -> u64 {

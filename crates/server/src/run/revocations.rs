@@ -73,10 +73,24 @@ pub(crate) fn validate(
     Ok(())
 }
 
-/// Checks that the list has room for an operator's request. `cli` always fits.
+/// The revocations without those of nodes that need a later layout than this version.
+pub(crate) fn within_layout(revoked: &Revocations, version: u64) -> Revocations {
+    let mut later = Revocations::default();
+    for (id, below) in revoked.nodes() {
+        if below >= Revocations::enrollment_at(version + 1) {
+            later.revoke_node(id, below);
+        }
+    }
+    revoked.without(&later)
+}
+
+/// Checks that the list has room for an operator's request. Nodes count separately, and `cli`
+/// always fits.
 pub(crate) fn check_room(new: &Revocations, known: &Revocations) -> Result<(), String> {
-    let added = new.len() - usize::from(new.client(OPERATOR) > 0);
-    if added > 0 && known.len() + added > ENTRIES_MAX {
+    let (new_nodes, known_nodes) = (new.nodes().count(), known.nodes().count());
+    let others = new.len() - new_nodes - usize::from(new.client(OPERATOR) > 0);
+    let exceeds = |known: usize, added: usize| added > 0 && known + added > ENTRIES_MAX;
+    if exceeds(known_nodes, new_nodes) || exceeds(known.len() - known_nodes, others) {
         return Err(format!(
             "revocation list full: the limit is {ENTRIES_MAX} entries; let credentials expire"
         ));

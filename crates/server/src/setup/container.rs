@@ -97,7 +97,7 @@ impl Container {
     ///
     /// # Errors
     ///
-    /// If a file cannot be read or written, or belongs to another node.
+    /// If a file cannot be read or written, or the certificate is untrusted or another node's.
     pub fn renew(&self, dir: &Path) -> Result<bool, InitError> {
         let authority = self.authority();
         let files = Files::in_dir(&dir.join(&self.node.name), "node");
@@ -107,6 +107,14 @@ impl Container {
         if name.cluster != authority.cluster() || name.identity != Identity::Node(self.node.id.0) {
             return Err(InitError::Options(format!(
                 "wrong certificate: {} belongs to {name}; mount this node's volume",
+                files.certificate.display()
+            )));
+        }
+        // Otherwise the owner of the volume could choose an enrollment that is not revoked.
+        if !old.is_issued_by(authority.certificate_pem()) {
+            return Err(InitError::Options(format!(
+                "untrusted certificate: no CA of this cluster has issued {}; create a new one with \
+                 `quorate certificates issue`",
                 files.certificate.display()
             )));
         }

@@ -6,8 +6,8 @@ use quorate_client::ClientConfig;
 use quorate_protocol::{
     Action, Answer, ApplyLayout, BucketId, CertificateAnswer, CertificateMessage,
     CertificateRequest, Condition, Get, Header, KeyAnswer, KeyContent, KeyWrite, Message, Options,
-    REQUEST_VALUES_MAX, Read, Refusal, ReplicaRequest, Request, RequestId, VALUE_BYTES_MAX, Value,
-    VnodeId, Write, request_bytes_max,
+    REQUEST_VALUES_MAX, Read, Refusal, ReplicaRequest, Request, RequestId, Revocations,
+    VALUE_BYTES_MAX, Value, VnodeId, Write, request_bytes_max,
 };
 use quorate_ring::{NodeId, NodeSpec, Partition, ReplicaSet};
 use quorate_transport::{
@@ -277,5 +277,35 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
             panic!("{answered:?}");
         };
         assert!(why.contains("not accepted"), "{why}");
+    });
+}
+
+#[test]
+fn only_members_announce_revocations_and_only_within_known_layouts() {
+    let cluster = Cluster::start(2);
+    let authority = Authority::load(&cluster.report.client.with_file_name("ca")).unwrap();
+    let address = cluster.client_config().endpoints[0].parse().unwrap();
+    run(async {
+        let mut expected = Revocations::default();
+        expected.revoke_client("from-2", 1);
+        // Node 2 is a member, and node 9 has never joined.
+        for (from, below) in [(2, u64::MAX), (9, 1)] {
+            let issued = authority.issue(&Identity::Node(from), Duration::from_secs(3_600));
+            let issued = issued.unwrap();
+            let (pem, key) = (&issued.certificate_pem, &issued.key_pem);
+            let credentials = Credentials::from_pem(authority.certificate_pem(), pem, key).unwrap();
+            let endpoint = Endpoint::dialler(&credentials, Tuning::default()).unwrap();
+            let mut peer = endpoint.dial(address, Expected::Node(1)).await.unwrap();
+            let mut revoked = Revocations::default();
+            revoked.revoke_node(NodeId(1), below);
+            revoked.revoke_client(&format!("from-{from}"), 1);
+            let revoked = Message::Answer(RequestId(0), Answer::Revocations(Box::new(revoked)));
+            peer.send(revoked.encode()).unwrap();
+            // This violation closes the connection after the announcement was handled.
+            peer.send(encoded(1, get("k"))).unwrap();
+            while peer.recv().await.is_some() {}
+            let client = cluster.client().await;
+            assert_eq!(client.latest_revocations().await.unwrap(), expected);
+        }
     });
 }

@@ -40,7 +40,8 @@ pub(crate) struct Apply {
     accept_loss: bool,
 
     /// Apply the layout even if buckets block it. A numeric quorum above the new number of replicas
-    /// then means all replicas. With --accept-loss, buckets that lose their last region are dropped
+    /// then means all replicas. With --accept-loss and --plan, buckets that lose their last region
+    /// are dropped
     #[arg(long)]
     override_buckets: bool,
 
@@ -85,22 +86,36 @@ impl Apply {
                     planned.obstacles.join(" ")
                 )));
             }
-            let version = apply_layout(&client, apply).await?;
-            record_change(&self.cluster, &client, version).await;
-            if format == Format::Table {
-                planned.show_changes()?;
-                output::concerns(&planned.set_concerns)?;
-                output::line(&format!("Layout version {version} is chosen."))?;
+            let mut to_drop: &[String] = &[];
+            if self.override_buckets && self.accept_loss {
+                to_drop = &planned.leaving_buckets;
             }
+            if !to_drop.is_empty() && self.plan.is_none() {
+                return Err(Failure::new(format!(
+                    "this change would drop the buckets '{}' with their data. Review `quorate \
+                     cluster plan`, and pass its id with --plan",
+                    to_drop.join("', '")
+                )));
+            }
+            let version = apply_layout(&client, apply).await?;
+            // The layout is applied, so no failure may skip the remaining steps.
+            let dropped = drop_buckets(&client, to_drop).await;
+            record_change(&self.cluster, &client, version).await;
+            let shown = match format {
+                Format::Json => Ok(()),
+                Format::Table => planned
+                    .show_changes()
+                    .and_then(|()| output::concerns(&planned.set_concerns))
+                    .and_then(|()| output::line(&format!("Layout version {version} is chosen."))),
+            };
             if let Err(failure) = staged.remove_applied(&client).await {
                 output::remark(&format!(
                     "the staged changes were applied but are still listed as staged ({failure}): \
                      remove them with quorate cluster revert"
                 ));
             }
-            if self.override_buckets && self.accept_loss {
-                drop_buckets(&client, &planned.leaving_buckets).await?;
-            }
+            dropped?;
+            shown?;
             if self.follow {
                 return progress::follow(&self.cluster, &client, version, format).await;
             }

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::ApplyLayout;
+use quorate_protocol::{ApplyLayout, last_region_text};
 use quorate_ring::NodeId;
 use serde_json::json;
 
+use super::losses::last_regions;
 use super::machines::{live_nodes, named_now};
 use super::outage::apply_layout;
+use super::plan::next_layout;
 use super::refresh::record_change;
 use super::stranded::revert_stranded_sets;
 use crate::failure::Failure;
@@ -88,6 +90,14 @@ impl Dead {
                 alterations: Vec::new(),
             };
             let reverted = revert_stranded_sets(&known, &mut apply);
+            // With both flags, the node skips this check and expects the buckets to be dropped.
+            if self.override_buckets && self.accept_loss {
+                let next = next_layout(newest, &apply).await.map_err(Failure::new)?;
+                let leaving = last_regions(&client, &known, &next, &apply).await?.leaving;
+                if !leaving.is_empty() {
+                    return Err(Failure::new(last_region_text(leaving)));
+                }
+            }
             let version = apply_layout(&client, apply).await?;
             record_change(&self.cluster, &client, version).await;
             if format == Format::Json {

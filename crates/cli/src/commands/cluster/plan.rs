@@ -19,6 +19,7 @@ use super::set_plan::{SetPlan, Transition, set_concerns, sets_text};
 use super::staged::{DirectChanges, Staged};
 use super::stranded::revert_stranded_sets;
 use crate::commands::bucket::all_buckets;
+use crate::commands::enrollment;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, human_bytes};
@@ -63,7 +64,8 @@ pub(super) struct StagedPlan {
     pub(super) effect: LayoutPlan,
     /// The replica sets that are altered, or that gain or lose a region.
     pub(super) replica_sets: Vec<SetPlan>,
-    /// A hash of the staged changes. `apply` uses it to refuse changes that the user has not seen.
+    /// A hash of the staged changes and of `leaving_buckets`. `apply` uses it to reject changes
+    /// that the user has not seen.
     pub(super) plan: String,
     /// The number of partitions that lose all replicas with the dead nodes, and the number of those
     /// that lose a majority of their replicas.
@@ -164,6 +166,9 @@ pub(super) async fn planned(
     let mut concerns = [set_concerns.clone(), concerns].concat();
     obstacles.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
+    for node in joining.clone() {
+        enrollment::check_can_join(client, &known, node).await?;
+    }
     for (name, why) in silent(client, joining).await {
         obstacles.push(format!(
             "{name} does not answer ({why}): start it first, or the change waits for it."
@@ -193,7 +198,10 @@ pub(super) async fn planned(
         concerns.push(warning);
         is_forced = true;
     }
-    let told = as_bytes(&apply)?;
+    let mut told = as_bytes(&apply)?;
+    for name in BTreeSet::from_iter(&last_regions.leaving) {
+        told.extend(serde_json::to_vec(name).map_err(Failure::new)?);
+    }
     let plan = blake3::hash(&told).to_hex()[..8].to_owned();
     let machines = Machines::of(current.nodes().iter().chain(next.nodes()));
     let mut summary = describe(current.nodes(), staged.changes.iter());

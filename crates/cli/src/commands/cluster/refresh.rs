@@ -143,7 +143,7 @@ async fn refresh(dir: &Path, config: &ClientConfig) -> Result<(u64, Vec<Row>), F
         let state = match response {
             _ if membership.is_member(node.id) => "member",
             _ if !membership.is_removed(node.id) => "admitted",
-            Some(removed) if is_draining(removed, &membership).await => "draining",
+            Some(removed) if is_draining(removed).await => "draining",
             _ => "removed",
         };
         rows.push(Row {
@@ -169,13 +169,12 @@ async fn ask(config: &ClientConfig, address: String) -> Result<Option<Response>,
     Ok(Some(Response { node, layouts }))
 }
 
-/// Whether a removed node may still store hints for a member.
-async fn is_draining(node: &SingleNode, membership: &Membership) -> bool {
+/// Whether a removed node may still store hints. Those for former members go to other replicas.
+async fn is_draining(node: &SingleNode) -> bool {
     let Ok(Some(hints)) = timeout(RESPONSE_TIMEOUT, node.hints()).await else {
         return true;
     };
-    let is_member = |name: &str| membership.members.iter().any(|node| node.name == name);
-    hints.iter().any(|hint| is_member(&hint.node))
+    !hints.is_empty()
 }
 
 /// Updates the cluster's directory, if the command uses its client.toml, once the cluster reports

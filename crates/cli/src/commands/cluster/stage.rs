@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::machines::{describe, live_nodes, named, named_now, silent};
 use super::staged::{Staged, join, read_nodes};
+use crate::commands::enrollment;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -287,9 +288,10 @@ fn for_each(nodes: Vec<NodeSpec>, change: &StagedChange) -> Vec<(String, StagedC
 /// Checks that nodes can join. Prints a remark if they do not answer yet.
 async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
-    nodes
-        .iter()
-        .try_for_each(|node| check_is_new(&known, node))?;
+    for node in nodes {
+        check_is_new(&known, node)?;
+        enrollment::check_can_join(client, &known, node).await?;
+    }
     let remarks = silent(client, nodes).await.into_iter().map(|(name, why)| {
         format!("{name} does not answer yet ({why}): start it before the change is applied.")
     });

@@ -236,7 +236,11 @@ impl Connection {
             let ends_pipeline = command.as_ref().is_ok_and(|command| ends_pipeline(command));
             let may_log_in = command.as_ref().is_ok_and(|command| is_open(command));
             if !may_log_in && pipeline.is_empty() && !self.place.claim(None) {
-                return self.reject(pipeline).await;
+                if !argv[0].eq_ignore_ascii_case(b"ping") {
+                    return self.reject(pipeline).await;
+                }
+                // A probe needs no slot, but the next command does.
+                pipeline.is_full = true;
             }
             let caller = &self.session.caller;
             if pipeline.is_empty() {

@@ -53,8 +53,10 @@ impl Quota {
         hint: impl FnOnce() -> String,
     ) -> Result<(), QuotaExceeded> {
         let mut limited = principals.iter().filter(|one| one.is_limited());
-        let may_use_reserve = principals.iter().any(Principal::is_limited)
-            || principals.iter().all(|one| one.is_operator);
+        // The node has verified only the last principal. An asserted one cannot lift its limit.
+        let has_reserve = |one: &Principal| one.is_limited() || one.is_operator;
+        let may_use_reserve = principals.last().is_some_and(Principal::is_limited)
+            || principals.iter().all(has_reserve);
         let unreserved = self.total - self.share;
         let full = limited.find(|one| used_by(one) >= self.share);
         let (who, limit) = if let Some(one) = full {

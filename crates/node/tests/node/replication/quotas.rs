@@ -63,8 +63,10 @@ fn limits_reject_neither_merges_nor_replication() {
     };
     for at in 0..3 {
         let table = ReplicaReply::Buckets(Some((0..=REPLICA_SETS_MAX).map(entry).collect()));
+        let before = c.nodes[at].inspect().buckets().len();
         c.inject_reply(at, at, RequestId(7), table);
-        assert_eq!(c.nodes[at].inspect().buckets().len(), REPLICA_SETS_MAX + 1);
+        let added = c.nodes[at].inspect().buckets().len() - before;
+        assert_eq!(added, REPLICA_SETS_MAX + 1);
     }
     let write = put("k", "v").in_bucket(&format!("t{REPLICA_SETS_MAX}"));
     assert!(c.call_as(0, with_principals(&["t*"]), write).is_written());

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_access::{ACCESS_KEY, Credential};
 use quorate_gateway::Share;
-use quorate_protocol::{Flow, Header, Offender, RESERVED_PREFIX, Refusal, Request};
+use quorate_protocol::{CLUSTER_BUCKET, Flow, Offender, RESERVED_PREFIX, Refusal, Request};
 
 use super::Driver;
 use super::connections::Link;
@@ -55,17 +56,17 @@ impl Driver {
         let limits = &self.config.request_limits;
         let mut share = limits.pending.share_for(name);
         // A client cannot connect without it.
-        if matches!(request, Request::Describe) {
-            return Ok(share);
-        }
-        // Operators have this permission. So do gateways, which limit the rate of each token.
-        let is_trusted = || {
-            let access = &self.config.access;
-            let allowed = access.authorize_client(name, &mut Header::default(), &Request::Status);
-            allowed.is_ok()
+        let is_describe = matches!(request, Request::Describe);
+        let access = &self.config.access;
+        // A gateway must learn of revocations even if its clients use up its rates.
+        let reads_credentials = || {
+            matches!(request, Request::Revocations)
+                || request.target() == Some((CLUSTER_BUCKET, ACCESS_KEY))
         };
-        if let Err(exceeded) = limits.rates.try_admit(name, bytes)
-            && !is_trusted()
+        if !is_describe
+            && let Err(exceeded) = limits.rates.try_admit(name, bytes)
+            && !reads_credentials()
+            && !access.client_has(name, Credential::is_exempt_from_rates)
         {
             self.config.offenders.report(name, exceeded.setting);
             return Err(Refusal::Overloaded);
@@ -73,13 +74,17 @@ impl Driver {
         // Long polls have their own limits, and administration must work at the limit.
         let is_administrative = || {
             let mut buckets = request.buckets();
-            buckets.all(|name| name.starts_with(RESERVED_PREFIX)) && is_trusted()
+            buckets.all(|name| name.starts_with(RESERVED_PREFIX))
+                && (is_describe || access.client_has(name, Credential::may_delegate))
         };
         let requests_max = self.config.frontends.limits.client_requests_max();
-        let has_room = self.pending.of_connection(id) < requests_max
+        let mut has_room = self.pending.of_connection(id) < requests_max
             && (matches!(request, Request::Notify(_))
-                || share.try_grow(bytes.max(limits.bytes_min), 0)
-                || is_administrative());
+                || share.try_grow(bytes.max(limits.bytes_min), 0));
+        if !has_room && is_administrative() {
+            share = limits.administrative.share_for(name);
+            has_room = share.try_grow(1, 0);
+        }
         if !has_room {
             share.report();
             return Err(Refusal::Overloaded);

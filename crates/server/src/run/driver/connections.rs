@@ -174,9 +174,13 @@ fn is_client(direction: &Direction) -> bool {
 
 impl Driver {
     pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
-        if !self.greet(&sender, is_client(&direction)) {
+        // The endpoint closes the connection of a peer that was revoked since the handshake.
+        let revoked = self.config.endpoint.revocations();
+        if sender.peer_name().is_revoked(&revoked) {
             return;
         }
+        self.revoke_earlier_enrollments(sender.peer_name());
+        self.send_revocations(&sender);
         let Direction::Dialled(node) = direction else {
             // The peer may have restarted, or given up the older connections during a partition.
             if let Identity::Node(node) = sender.peer() {

@@ -5,7 +5,8 @@
 use std::time::{Duration, Instant};
 
 use quorate_protocol::{
-    Answer, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request, RequestId, Revocations,
+    Answer, Header, Message, PendingHints, Refusal, ReplicaReply, ReplicaRequest, Request,
+    RequestId, Revocations,
 };
 
 use super::Driver;
@@ -31,6 +32,12 @@ pub(super) enum Departure {
 }
 
 impl Departure {
+    /// Whether the node may ask for its revocation, with these requests in progress and hints.
+    fn may_ask(&self, now: Instant, requests: usize, hints: &[PendingHints]) -> bool {
+        let is_due = matches!(self, Departure::Draining { ask_at } if *ask_at <= now);
+        is_due && requests == 0 && hints.is_empty()
+    }
+
     /// Why the node is not ready, if it has left.
     pub(super) fn not_ready(&self) -> Option<String> {
         match self {
@@ -44,9 +51,10 @@ impl Departure {
     pub(super) fn refusal(&self, request: &Request) -> Option<Refusal> {
         match self {
             Departure::Enrolled | Departure::Forwarding { .. } => None,
-            // Operators watch the remaining hints.
+            // Operators watch the remaining hints, and revoke credentials.
             Departure::Draining { .. } => match request {
                 Request::Describe | Request::Status | Request::Layouts => None,
+                Request::Revocations | Request::Revoke(_) => None,
                 _ => Some(Refusal::Draining),
             },
             Departure::Removed(reason) => Some(Refusal::Recovering(reason.clone())),
@@ -74,7 +82,7 @@ impl Departure {
 impl Driver {
     /// Call this after a change of the roster, once a second, and while the node stops.
     pub(super) fn check_departure(&mut self) {
-        self.revoke_dead_nodes();
+        self.apply_layout_history();
         let (now, endpoint) = (Instant::now(), &self.config.endpoint);
         let revoke_below = self.enrollment_after_removal(self.config.id);
         let revoke_below = revoke_below.filter(|below| endpoint.enrollment() < *below);
@@ -91,11 +99,12 @@ impl Driver {
         if next != self.departure {
             self.enter(next);
         }
+        let requests = self.node.in_flight() + self.node.parked();
         if let Some(below) = revoke_below
-            && matches!(self.departure, Departure::Draining { ask_at } if ask_at <= now)
-            && self.node.in_flight() + self.node.parked() == 0
             && !self.pending.admission.has_queued()
-            && self.node.pending_hints().is_empty()
+            && self
+                .departure
+                .may_ask(now, requests, &self.node.pending_hints())
         {
             self.departure = Departure::Draining {
                 ask_at: now + RETRY_INTERVAL,
@@ -125,5 +134,25 @@ impl Driver {
         }
         self.departure = next;
         self.update_readiness();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leaving_node_asks_for_its_revocation_only_without_hints() {
+        let now = Instant::now();
+        let hint = PendingHints {
+            node: "node-1".to_owned(),
+            count: 1,
+            bytes: 1,
+        };
+        let draining = Departure::Draining { ask_at: now };
+        assert!(!draining.may_ask(now + 1_000 * GRACE_PERIOD, 0, &[hint]));
+        assert!(!draining.may_ask(now, 1, &[]));
+        assert!(!Departure::Forwarding { until: now }.may_ask(now, 0, &[]));
+        assert!(draining.may_ask(now, 0, &[]));
     }
 }

@@ -26,13 +26,14 @@ impl Driver {
         };
         let bytes = frame.len() as u64;
         self.metrics.work.quic_received_bytes.inc_by(bytes);
+        let enrollment = link.sender.peer_name().enrollment;
         // The driver handles certificate messages itself, because the core knows nothing of files
         // and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
             return match (&link.direction, message) {
                 (Direction::Accepted(from), Ok(CertificateMessage::Ask(request, asked))) => {
                     if let Identity::Client(name) = from
-                        && let Err(refusal) = self.config.access.check_operator(name)
+                        && let Err(refusal) = self.config.access.check_operator(name, enrollment)
                     {
                         Actor::quic(name, link.sender.remote_address())
                             .authorization_failed("certificate.request", &refusal);
@@ -72,9 +73,16 @@ impl Driver {
         }
         match (&link.direction, message) {
             (
-                Direction::Dialled(_) | Direction::Accepted(Identity::Node(_)),
+                Direction::Dialled(NodeId(node)) | Direction::Accepted(Identity::Node(node)),
                 Message::Answer(_, Answer::Revocations(revoked)),
-            ) => self.adopt_revocations(&revoked),
+            ) => {
+                let node = NodeId(*node);
+                self.on_announcement(node, &revoked);
+            }
+            (
+                Direction::Accepted(Identity::Node(_)),
+                Message::Request(_, _, Request::Revocations),
+            ) => self.send_revocations(&link.sender),
             (
                 Direction::Accepted(Identity::Node(node)),
                 Message::Request(_, _, Request::Revoke(revoked)),
@@ -145,7 +153,7 @@ impl Driver {
                 self.keep_readable(name, &mut body);
                 let access = &self.config.access;
                 let allowed = access
-                    .authorize_client(name, &mut header, &body)
+                    .authorize_enrolled(name, enrollment, &mut header, &body)
                     .and_then(|()| self.charge_request(id, link, &body, frame.len()));
                 let actor = Actor::quic(name, link.sender.remote_address());
                 let share = match allowed {

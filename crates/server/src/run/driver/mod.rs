@@ -304,6 +304,8 @@ impl Driver {
         self.update_readiness();
         while !self.is_done() {
             self.set_timer(timer.as_mut());
+            self.start_saving_revocations();
+            let is_saving = self.revocation.is_saving();
             let is_due = self.is_due();
             let needs_events = self.unhandled.is_empty();
             let has_work = self.has_requests_to_begin() || !needs_events;
@@ -313,6 +315,10 @@ impl Driver {
                     let computed = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
                     self.node.cache_layout(computed);
                     self.release_held_applies();
+                }
+                Some(ended) = self.revocation.save_task.join_next(), if is_saving => {
+                    let saved = ended.unwrap_or_else(|error| Err(error.to_string()));
+                    self.on_revocations_saved(&saved);
                 }
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
@@ -443,7 +449,8 @@ impl Driver {
             let left = until.saturating_duration_since(Instant::now());
             let awaits_clients = left > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
                 && self.connections.clients().next().is_some();
-            left.is_zero() || (self.pending.is_empty() && self.node.is_drained() && !awaits_clients)
+            let is_idle = self.pending.is_empty() && !self.revocation.is_saving();
+            left.is_zero() || (is_idle && self.node.is_drained() && !awaits_clients)
         })
     }
 

@@ -61,6 +61,8 @@ struct PendingRequest {
     /// What it has added to [`ReadUsage`].
     read: Option<(Flow, usize)>,
     reads_access_table: bool,
+    /// Whether it counts against the request limit of its connection.
+    is_charged: bool,
 }
 
 impl PendingRequest {
@@ -68,7 +70,7 @@ impl PendingRequest {
     /// watches of one tenant could fill the connection of a gateway.
     fn charged_connection(&self) -> Option<ConnectionId> {
         match self.answer_to {
-            AnswerTo::Client { connection, .. } if self.operation.is_some() => Some(connection),
+            AnswerTo::Client { connection, .. } if self.is_charged => Some(connection),
             _ => None,
         }
     }
@@ -232,6 +234,7 @@ impl Driver {
             permit: None,
             read: None,
             reads_access_table: LastAccessTable::is_read_by(&header, &request),
+            is_charged: true,
         });
         let demand = Demand::of(origin.flow, &header, &request).filter(|_| !is_own);
         if demand.is_some() && header.timeout_ms == 0 {
@@ -326,7 +329,7 @@ impl Driver {
         self.metrics.work.concurrency_limit.report(limit);
     }
 
-    /// Adds a pending request that the metrics do not count.
+    /// Adds a pending request that neither the metrics nor its connection's limit count.
     pub(super) fn add_uncounted(&mut self, answer_to: AnswerTo) -> Caller {
         self.pending.insert(PendingRequest {
             answer_to,
@@ -335,6 +338,7 @@ impl Driver {
             permit: None,
             read: None,
             reads_access_table: false,
+            is_charged: false,
         })
     }
 
@@ -450,6 +454,7 @@ mod tests {
                 permit: None,
                 read: None,
                 reads_access_table: false,
+                is_charged: true,
             })
         };
         let first = begin(1, 1);

@@ -2,30 +2,52 @@
 //!
 //! A node sends its whole list first on each connection, and then each addition. Clients get only
 //! the revoked nodes. The endpoint holds the list and enforces it.
+//!
+//! *Invariant:* a node adopts announcements only from live members, and only within the layouts
+//! that it knows. It requests the rest again when its layouts change.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_node::{Output, SmallMap};
+use quorate_node::{Caller, Output, SmallMap};
 use quorate_protocol::{
-    Answer, LifecycleState, Message, NonMember, Refusal, RequestId, Revocations,
+    Answer, Header, LifecycleState, Message, NonMember, Refusal, Request, RequestId, Revocations,
 };
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_transport::{Identity, Sender};
+use quorate_transport::{Identity, PeerName, Sender};
+use tokio::task::JoinSet;
 
 use super::Driver;
 use super::requests::AnswerTo;
 use crate::run::event::ConnectionId;
 use crate::run::peers::gossip;
-use crate::run::revocations::{check_room, save, saved_revocations, validate};
+use crate::run::revocations::{check_room, save, saved_revocations, validate, within_layout};
 
 /// The driver's state for the revocation list.
 #[derive(Default)]
 pub(super) struct RevocationState {
-    /// Why the file is outdated, if it is.
-    save_error: Option<String>,
+    /// Whether the list has changed since the last save began.
+    needs_save: bool,
+    /// The save in progress, if any.
+    pub(super) save_task: JoinSet<Result<(), String>>,
+    has_save_failed: bool,
+    /// The requests that wait for the disk, each with its additions.
+    unconfirmed: Vec<(Caller, Revocations)>,
+    /// The peers with an announcement that this node has not adopted completely.
+    ignored_peers: BTreeSet<NodeId>,
+    /// The latest layout version and the live members when they were last checked.
+    trusted: (u64, BTreeSet<u64>),
     /// The version of the layout in force when the history was last read.
     history_version: u64,
     /// The nodes of all remembered layouts, each with the enrollment that follows its last layout.
     past_members: SmallMap<NodeId, (NodeSpec, u64)>,
+}
+
+impl RevocationState {
+    /// Whether a save is due or in progress.
+    pub(super) fn is_saving(&self) -> bool {
+        self.needs_save || !self.save_task.is_empty()
+    }
 }
 
 /// The frame that announces revocations. `None` if there are none.
@@ -45,21 +67,20 @@ impl Driver {
         self.config.access.revoke(&saved);
     }
 
-    /// Sends the list on a new connection. Returns false if its peer was revoked since the
-    /// handshake. The endpoint closes the connection then.
-    pub(super) fn greet(&mut self, sender: &Sender, is_client: bool) -> bool {
-        let all = self.config.endpoint.revocations();
-        if sender.peer_name().is_revoked(&all) {
-            return false;
-        }
-        // A client's enrollment supersedes its earlier ones. Otherwise a number that an operator
-        // has chosen too high would escape the next revocation.
-        if let Identity::Client(name) = sender.peer() {
+    /// A client's enrollment supersedes its earlier ones. Otherwise a number that an operator has
+    /// chosen too high would escape the next revocation.
+    pub(super) fn revoke_earlier_enrollments(&mut self, peer: &PeerName) {
+        if let Identity::Client(name) = &peer.identity {
             let mut earlier = Revocations::default();
-            earlier.revoke_client(name, sender.peer_name().enrollment);
+            earlier.revoke_client(name, peer.enrollment);
             self.adopt_revocations(&earlier);
         }
-        let revoked = if is_client {
+    }
+
+    /// Sends all revocations that this peer may know.
+    pub(super) fn send_revocations(&self, sender: &Sender) {
+        let all = self.config.endpoint.revocations();
+        let revoked = if matches!(sender.peer(), Identity::Client(_)) {
             all.of_nodes()
         } else {
             Revocations::clone(&all)
@@ -68,11 +89,47 @@ impl Driver {
             // The connection may have ended.
             let _ = sender.send(frame);
         }
-        true
     }
 
-    /// Enforces, saves and announces the revocations that are new to this node.
-    pub(super) fn adopt_revocations(&mut self, revoked: &Revocations) {
+    fn is_live_member(&self, node: NodeId) -> bool {
+        self.is_member(node) && !self.node.layouts().is_dead(node)
+    }
+
+    /// Handles the revocations that another node has announced.
+    pub(super) fn on_announcement(&mut self, from: NodeId, revoked: &Revocations) {
+        if self.is_live_member(from) {
+            self.adopt_revocations(&within_layout(revoked, self.layout_version()));
+        }
+        let known = self.config.endpoint.revocations();
+        if !revoked.without(&known).is_empty() {
+            self.revocation.ignored_peers.insert(from);
+        }
+    }
+
+    /// After a layout change, tells the endpoint the live members, and requests the ignored
+    /// announcements again.
+    pub(super) fn sync_revocation_sources(&mut self) {
+        let nodes = self.node.layouts().all().flat_map(|layout| layout.nodes());
+        let live = nodes.filter(|node| self.is_live_member(node.id));
+        let members = BTreeSet::from_iter(live.map(|node| node.id.0));
+        let trusted = (self.layout_version(), members);
+        if trusted == self.revocation.trusted {
+            return;
+        }
+        self.config.endpoint.set_members(trusted.1.clone());
+        self.revocation.trusted = trusted;
+        let request = Message::Request(RequestId(0), Header::default(), Request::Revocations);
+        let frame = request.encode();
+        for node in std::mem::take(&mut self.revocation.ignored_peers) {
+            // Otherwise the next connection begins with the list.
+            if let Some(id) = self.connections.dialled(node) {
+                let _ = self.send_frame(id, frame.clone());
+            }
+        }
+    }
+
+    /// Enforces and announces the revocations that are new to this node, and schedules a save.
+    fn adopt_revocations(&mut self, revoked: &Revocations) {
         let new = revoked.without(&self.config.endpoint.revocations());
         let Some(for_nodes) = announcement(new.clone()) else {
             return;
@@ -81,7 +138,7 @@ impl Driver {
         tracing::info!(node = self.config.name, what = new.to_string(), "revoked");
         self.config.endpoint.revoke(&new);
         self.config.access.revoke(&new);
-        self.save_revocations();
+        self.revocation.needs_save = true;
         let links = self.connections.iter();
         let links: Vec<(ConnectionId, bool)> = links
             .map(|(id, link)| (*id, link.sender.peer_name().is_revoked(&new)))
@@ -98,19 +155,38 @@ impl Driver {
         }
     }
 
-    /// Blocks the event loop, because a confirmation must be durable, and revocations are rare.
-    fn save_revocations(&mut self) {
-        let error = save(&self.config.data_dir, &self.config.endpoint.revocations()).err();
-        if let (Some(error), None) = (&error, &self.revocation.save_error) {
+    /// Starts a save if one is due. It runs on another thread, because the disk may hang.
+    pub(super) fn start_saving_revocations(&mut self) {
+        let state = &mut self.revocation;
+        if state.needs_save && state.save_task.is_empty() {
+            state.needs_save = false;
+            let dir = self.config.data_dir.clone();
+            let all = self.config.endpoint.revocations();
+            state.save_task.spawn_blocking(move || save(&dir, &all));
+        }
+    }
+
+    /// Responds to the waiting requests, unless they need the next save.
+    pub(super) fn on_revocations_saved(&mut self, result: &Result<(), String>) {
+        if let (Err(error), false) = (result, self.revocation.has_save_failed) {
             tracing::warn!(node = self.config.name, "{error}; retrying");
         }
-        self.revocation.save_error = error;
+        self.revocation.has_save_failed = result.is_err();
+        if self.revocation.needs_save {
+            return;
+        }
+        for (caller, new) in std::mem::take(&mut self.revocation.unconfirmed) {
+            let answer = match result {
+                Ok(()) => Answer::Revocations(Box::new(new)),
+                Err(why) => Answer::Refused(Refusal::Impossible(why.clone())),
+            };
+            self.outputs.push(Output::Answer(caller, answer));
+        }
     }
 
     pub(super) fn retry_saving_revocations(&mut self) {
-        if self.revocation.save_error.is_some() {
-            self.save_revocations();
-        }
+        let state = &mut self.revocation;
+        state.needs_save |= state.has_save_failed && state.save_task.is_empty();
     }
 
     /// Adopts revocations if they are valid by this node's layouts.
@@ -119,18 +195,24 @@ impl Driver {
         let layouts = knows_layout.then(|| self.node.layouts());
         validate(new, &self.config.endpoint.revocations(), layouts)?;
         self.adopt_revocations(new);
-        self.revocation.save_error.clone().map_or(Ok(()), Err)
+        Ok(())
     }
 
-    /// Handles an operator's request.
+    /// Handles an operator's request. The confirmation waits until the list is on disk.
     pub(super) fn on_revoke(&mut self, answer_to: AnswerTo, revoked: &Revocations) {
         let known = self.config.endpoint.revocations();
         let new = revoked.without(&known);
-        let answer = match check_room(&new, &known).and_then(|()| self.try_revoke(&new)) {
-            Ok(()) => Answer::Revocations(Box::new(new)),
-            Err(why) => Answer::Refused(Refusal::Impossible(why)),
-        };
-        self.respond_now(answer_to, answer);
+        if let Err(why) = check_room(&new, &known).and_then(|()| self.try_revoke(&new)) {
+            return self.respond_now(answer_to, Answer::Refused(Refusal::Impossible(why)));
+        }
+        self.retry_saving_revocations();
+        if !self.revocation.is_saving() {
+            return self.respond_now(answer_to, Answer::Revocations(Box::new(new)));
+        }
+        let caller = self.add_uncounted(answer_to);
+        let waiting = &mut self.revocation.unconfirmed;
+        waiting.retain(|(caller, _)| self.pending.contains(*caller));
+        waiting.push((caller, new));
     }
 
     pub(super) fn list_revocations(&mut self, answer_to: AnswerTo) {
@@ -149,11 +231,13 @@ impl Driver {
     pub(super) fn on_departed(&mut self, node: NodeId, revoked: &Revocations) {
         let mut own = Revocations::default();
         own.revoke_node(node, revoked.node(node));
+        // The layout history of either node may have gaps. The higher number counts.
+        own.revoke_node(node, self.enrollment_after_removal(node).unwrap_or(0));
         let _ = self.try_revoke(&own);
     }
 
-    /// Reads the layout history after a layout has retired, and revokes its dead nodes.
-    pub(super) fn revoke_dead_nodes(&mut self) {
+    /// After a layout has retired, records the past members, and revokes the dead ones.
+    pub(super) fn apply_layout_history(&mut self) {
         let in_force = self.node.layouts().current.version();
         if in_force == self.revocation.history_version {
             return;

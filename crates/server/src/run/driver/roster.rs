@@ -75,6 +75,7 @@ impl Driver {
             self.metrics.add_peers(self.peers.values());
             self.config.roster.send_replace(roster);
         }
+        self.sync_revocation_sources();
         self.check_departure();
         self.update_readiness();
     }

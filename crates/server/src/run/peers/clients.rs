@@ -1,25 +1,39 @@
 //! The limits of QUIC clients: connections, buffers, requests and rates.
 //!
 //! They use the same [`Shares`] and [`Quotas`] as HTTP and Redis clients. A connection is charged
-//! to the name in its certificate, whether or not the access table accepts that name. Connections
-//! between nodes have none of these limits.
+//! to the name in its certificate. Connections between nodes have none of these limits.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_access::has_all_roles;
 use quorate_gateway::{Limits, Quotas, Share, Shares};
 use quorate_protocol::{Answer, Message, Refusal, request_bytes_max};
 use quorate_transport::{Budget, Buffer, INLINE_MAX, Receiver, Sender};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::config::Checked;
+use crate::run::access::Access;
 use crate::run::event::{ConnectionId, Event, Events};
 
 /// The receive window that every connection has, in bytes.
 pub(crate) const WINDOW_MIN: usize = 64 << 10;
+
+/// The response memory that every connection has outside the shared pool.
+const ALLOWANCE_BYTES: usize = 64 << 10;
+
+/// If the pool is full, a response that reserves at most [`REJECTION_COST_MAX`] has this allowance.
+const REJECTION_ALLOWANCE_BYTES: usize = 192 << 10;
+const REJECTION_COST_MAX: usize = 320;
+
+/// The connections of all certificates that the access table rejects. They are admitted because the
+/// table may be outdated, and so that the client learns the reason.
+const UNVERIFIED_CONNECTIONS: usize = 32;
+
+/// See [`RequestLimits::administrative`].
+const ADMINISTRATIVE_REQUESTS: usize = 256;
 
 /// A response must leave this many times its size free, up to [`SPARE_BYTES_MAX`]. So small
 /// responses, such as rejections, still fit when large ones do not.
@@ -42,6 +56,8 @@ pub(crate) struct RequestLimits {
     pub(crate) rates: Arc<Quotas>,
     /// The bytes of the pending requests.
     pub(crate) pending: Arc<Shares>,
+    /// The number of administrative requests that had no room in `pending`.
+    pub(crate) administrative: Arc<Shares>,
     /// A request counts at least this many bytes, so `pending` also limits their number.
     pub(crate) bytes_min: usize,
 }
@@ -56,6 +72,7 @@ impl RequestLimits {
         RequestLimits {
             rates: Quotas::new(limits),
             pending: limits.shares("concurrent requests", bytes, largest),
+            administrative: limits.shares("concurrent requests", ADMINISTRATIVE_REQUESTS, 1),
             bytes_min,
         }
     }
@@ -72,6 +89,8 @@ pub(crate) struct ClientLimits {
     queues: HashMap<Arc<str>, Weak<Semaphore>>,
     /// See [`OPERATOR_CONNECTIONS`]. Dropping an entry closes its connection.
     operators: VecDeque<oneshot::Sender<()>>,
+    /// See [`UNVERIFIED_CONNECTIONS`].
+    unverified: Arc<Semaphore>,
 }
 
 impl ClientLimits {
@@ -92,12 +111,26 @@ impl ClientLimits {
             responses: limits.shares("response memory", responses, response_max),
             queues: HashMap::new(),
             operators: VecDeque::new(),
+            unverified: Arc::new(Semaphore::new(UNVERIFIED_CONNECTIONS)),
             limits: limits.clone(),
         }
     }
 
     /// Applies the limits to a new connection. Closes it and returns `None` if there are too many.
-    pub(crate) fn admit(&mut self, name: &str, sender: &Sender) -> Option<ClientConnection> {
+    pub(crate) fn admit(
+        &mut self,
+        name: &str,
+        sender: &Sender,
+        access: &Access,
+    ) -> Option<ClientConnection> {
+        let mut unverified = None;
+        if access.rejects_client(name) {
+            unverified = Arc::clone(&self.unverified).try_acquire_owned().ok();
+            if unverified.is_none() {
+                sender.close("unknown or expired client certificate; see `quorate access list`");
+                return None;
+            }
+        }
         let name = Arc::<str>::from(name);
         let mut slot = self.connections.share_for(&name);
         let mut evicted = None;
@@ -112,26 +145,23 @@ impl ClientLimits {
             self.operators.push_front(open);
             evicted = Some(closed);
         }
-        // A window cannot be taken back. So it gets at most an eighth of what is left, and 16 MiB.
-        let mut window = self.windows.share_for(&name);
-        let mut sizes = (0..=8_u32).map(|doublings| WINDOW_MIN << doublings);
-        let extra = sizes.rfind(|&size| window.try_grow(size, 7 * size));
         let memory = Arc::new(Memory {
             received: Account::new(self.requests.share_for(&name)),
             sent: Account::new(self.responses.share_for(&name)),
             response_max: self.responses.credential_max() - 2 * SPARE_BYTES_MAX,
-            _window: window,
+            name: Arc::clone(&name),
+            access: access.clone(),
+            limits: self.limits.clone(),
         });
-        sender.set_budget(memory.clone(), WINDOW_MIN + extra.unwrap_or(0));
         self.queues.retain(|_, queue| queue.strong_count() > 0);
         let queue = self.queues.get(&name).and_then(Weak::upgrade);
         let queue = queue.unwrap_or_else(|| Arc::new(Semaphore::new(QUEUED_BYTES_MAX)));
         self.queues
             .insert(Arc::clone(&name), Arc::downgrade(&queue));
         Some(ClientConnection {
-            name,
             sender: sender.clone(),
-            limits: self.limits.clone(),
+            windows: Arc::clone(&self.windows),
+            unverified,
             memory,
             queue,
             evicted,
@@ -147,13 +177,17 @@ struct Memory {
     /// A larger response counts as this much. So a record that has outgrown its limit during a
     /// partition can still be read.
     response_max: usize,
-    _window: Share,
+    name: Arc<str>,
+    access: Access,
+    limits: Limits,
 }
 
 /// The memory of one direction of a connection.
 struct Account {
     share: Share,
-    /// What the share had at the last check of the transfer rate, less what was released since.
+    /// The used part of the allowance.
+    own_bytes: usize,
+    /// What was reserved at the last check of the transfer rate, less what was released since.
     old_bytes: usize,
     /// The transferred bytes at that check.
     transferred: u64,
@@ -163,6 +197,7 @@ impl Account {
     fn new(share: Share) -> Mutex<Account> {
         Mutex::new(Account {
             share,
+            own_bytes: 0,
             old_bytes: 0,
             transferred: 0,
         })
@@ -171,17 +206,48 @@ impl Account {
     /// Whether frames have waited since the last call, while less than `min` was transferred.
     fn is_too_slow(&mut self, transferred: u64, min: u64) -> bool {
         let is_too_slow = self.old_bytes > 0 && transferred - self.transferred < min;
-        (self.old_bytes, self.transferred) = (self.share.amount(), transferred);
+        (self.old_bytes, self.transferred) = (self.share.amount() + self.own_bytes, transferred);
         is_too_slow
     }
 
+    /// Reserves memory for a response of at most `max` bytes, which is about the size of the pool.
+    fn reserve_response(
+        &mut self,
+        bytes: usize,
+        max: usize,
+        may_use_pool: impl FnOnce() -> bool,
+    ) -> bool {
+        let own_bytes = self.own_bytes + bytes;
+        if own_bytes > ALLOWANCE_BYTES {
+            let mut spare = bytes.saturating_mul(SPARE_FACTOR).min(SPARE_BYTES_MAX);
+            // The connection that fills the pool runs out first, so it is the one that is closed.
+            if self.share.amount() > max / 2 {
+                spare += SPARE_BYTES_MAX / 2;
+            }
+            if may_use_pool() && self.share.try_grow(bytes, spare) {
+                return true;
+            }
+            if bytes > REJECTION_COST_MAX || own_bytes > REJECTION_ALLOWANCE_BYTES {
+                return false;
+            }
+        }
+        self.own_bytes = own_bytes;
+        true
+    }
+
     fn release(&mut self, amount: usize) {
-        self.share.shrink(amount);
+        let own = amount.min(self.own_bytes);
+        self.own_bytes -= own;
+        self.share.shrink(amount - own);
         self.old_bytes = self.old_bytes.saturating_sub(amount);
     }
 }
 
 impl Memory {
+    fn may_use_pools(&self) -> bool {
+        !self.access.rejects_client(&self.name)
+    }
+
     fn account(&self, buffer: Buffer) -> MutexGuard<'_, Account> {
         let account = match buffer {
             Buffer::Receive => &self.received,
@@ -193,15 +259,16 @@ impl Memory {
 
 impl Budget for Memory {
     fn reserve(&self, buffer: Buffer, bytes: usize) -> Option<usize> {
-        let (amount, spare) = match buffer {
-            Buffer::Receive => (bytes, 0),
-            Buffer::Send => (
-                bytes.min(self.response_max),
-                bytes.saturating_mul(SPARE_FACTOR).min(SPARE_BYTES_MAX),
-            ),
-        };
         let mut account = self.account(buffer);
-        if !account.share.try_grow(amount, spare) {
+        let mut amount = bytes;
+        let has_room = match buffer {
+            Buffer::Receive => self.may_use_pools() && account.share.try_grow(amount, 0),
+            Buffer::Send => {
+                amount = amount.min(self.response_max);
+                account.reserve_response(amount, self.response_max, || self.may_use_pools())
+            }
+        };
+        if !has_room {
             account.share.report();
             return None;
         }
@@ -216,13 +283,23 @@ impl Budget for Memory {
         let id = Message::request_id(head)?;
         Some(Message::Answer(id, Answer::Refused(Refusal::Overloaded)).encode())
     }
+
+    fn min_rate(&self) -> (Duration, usize) {
+        let (window, rate) = (self.limits.rate_window, self.limits.bytes_per_second_min);
+        (window, rate.saturating_mul(window.as_secs() as usize))
+    }
+
+    fn report_too_slow(&self) -> &'static str {
+        self.limits.offenders.report(&self.name, "transfer time");
+        "transfer rate below http_bytes_per_second_min"
+    }
 }
 
 /// An admitted connection. Dropping it frees its slot.
 pub(crate) struct ClientConnection {
-    name: Arc<str>,
     sender: Sender,
-    limits: Limits,
+    windows: Arc<Shares>,
+    unverified: Option<OwnedSemaphorePermit>,
     memory: Arc<Memory>,
     queue: Arc<Semaphore>,
     evicted: Option<oneshot::Receiver<()>>,
@@ -232,6 +309,10 @@ pub(crate) struct ClientConnection {
 impl ClientConnection {
     /// Queues the client's frames until the connection ends, and then reports the reason.
     pub(crate) async fn read(mut self, events: &Events, id: ConnectionId, mut receiver: Receiver) {
+        if self.memory.may_use_pools() {
+            drop(self.unverified.take());
+        }
+        self.sender.set_budget(self.memory.clone(), WINDOW_MIN);
         let (evicted, datagrams) = (self.evicted.take(), receiver.datagrams());
         let evicted = async {
             match evicted {
@@ -245,7 +326,16 @@ impl ClientConnection {
             std::future::pending::<()>().await;
         };
         let frames = async {
+            let mut window = self.windows.share_for(&self.memory.name);
+            let mut received = 0;
             while let Some(frames) = receiver.recv().await {
+                if window.amount() == 0 {
+                    received += frames.iter().map(Bytes::len).sum::<usize>();
+                    if received >= WINDOW_MIN / 2 {
+                        received = 0;
+                        self.grow_window(&mut window);
+                    }
+                }
                 if !self.push(events, id, frames).await {
                     return false;
                 }
@@ -256,14 +346,22 @@ impl ClientConnection {
             is_queued = frames => if !is_queued {
                 return;
             },
-            () = self.too_slow() => {
-                self.limits.offenders.report(&self.name, "transfer time");
-                self.sender.close("transfer rate below http_bytes_per_second_min");
-            }
+            () = self.too_slow() => self.sender.close(self.memory.report_too_slow()),
             _ = evicted => self.sender.close(TOO_MANY),
             () = discard => {}
         }
         events.push(Event::Closed(id, self.sender.closed().await));
+    }
+
+    /// A window cannot be taken back. So it gets at most an eighth of what is left, and 16 MiB.
+    fn grow_window(&self, window: &mut Share) {
+        let mut sizes = (0..=8_u32).map(|doublings| WINDOW_MIN << doublings);
+        if self.memory.may_use_pools()
+            && let Some(extra) = sizes.rfind(|&size| window.try_grow(size, 7 * size))
+        {
+            self.sender
+                .set_budget(self.memory.clone(), WINDOW_MIN + extra);
+        }
     }
 
     /// Waits for room in the driver's queue. Large frames have reserved their memory already.
@@ -275,16 +373,16 @@ impl ClientConnection {
         events.push(Event::Frames(id, frames, since, room))
     }
 
-    /// Completes if the client sends a request, or reads a response, below the minimum rate.
+    /// Completes if the client reads a response below the minimum rate.
     async fn too_slow(&self) {
-        let window = self.limits.rate_window;
-        let min = window.as_secs() * self.limits.bytes_per_second_min as u64;
-        let is_slow = |buffer, bytes| self.memory.account(buffer).is_too_slow(bytes, min);
+        let (window, min) = self.memory.min_rate();
+        let is_slow = |sent| {
+            let mut account = self.memory.account(Buffer::Send);
+            account.is_too_slow(sent, min as u64)
+        };
         loop {
             tokio::time::sleep(window).await;
-            if is_slow(Buffer::Receive, self.sender.received_bytes())
-                || is_slow(Buffer::Send, self.sender.sent_bytes())
-            {
+            if is_slow(self.sender.sent_bytes()) {
                 return;
             }
         }
@@ -299,6 +397,27 @@ fn queued_bytes(frames: &[Bytes]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stalled_connection_leaves_room_for_the_others_of_its_credential() {
+        const POOL: usize = 16 << 20;
+        let shares = Limits::default().shares("bytes", POOL, 0);
+        let [mut stalled, mut second, mut third] = [(); 3].map(|()| {
+            let account = Account::new(shares.share_for(&Arc::from("a")));
+            account.into_inner().unwrap()
+        });
+        let fill = |account: &mut Account, bytes: usize| {
+            let fits = |_: &usize| account.reserve_response(bytes, POOL, || true);
+            (0..POOL).take_while(fits).count()
+        };
+        fill(&mut stalled, 150);
+        assert!(fill(&mut second, 150) > 5_000);
+        assert_eq!(fill(&mut third, 1_024), 64, "the pool is full");
+        assert!(fill(&mut third, 150) > 800, "rejections still fit");
+        stalled.release(stalled.own_bytes + stalled.share.amount());
+        assert!(!third.reserve_response(1 << 20, POOL, || false));
+        assert!(third.reserve_response(1 << 20, POOL, || true));
+    }
 
     #[test]
     fn only_frames_that_wait_a_whole_window_need_the_minimum_rate() {

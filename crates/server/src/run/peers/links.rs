@@ -306,7 +306,7 @@ pub(crate) async fn accept(
                 redials.notify(NodeId(*peer));
                 None
             }
-            Identity::Client(name) => match clients.admit(name, &sender) {
+            Identity::Client(name) => match clients.admit(name, &sender, &access) {
                 None => continue,
                 admitted => admitted,
             },
@@ -316,7 +316,8 @@ pub(crate) async fn accept(
         let (events, transport, access) = (events.clone(), transport.clone(), access.clone());
         let reader = Box::pin(async move {
             if let Identity::Client(name) = sender.peer() {
-                access.refresh_for_client(name).await;
+                let enrollment = sender.peer_name().enrollment;
+                access.refresh_for_client(name, enrollment).await;
             }
             match client {
                 Some(client) => client.read(&events, id, receiver).await,
