@@ -115,7 +115,16 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
     create_token(&cluster, "node-2");
     run(&cluster, 3, "access revoke typo");
     assert_says(&run(&cluster, 2, "access revoke node-2"), "--kind");
+    let revoke = |name: &str| format!("access revoke {name} --kind certificate");
+    assert_says(&run(&cluster, 2, &revoke("node-2")), "is a token");
+    assert_says(&run(&cluster, 2, &revoke("../x")), "not a name");
+    let high = cluster.dir().join("high");
+    let issue = format!("certificates issue cli {} --enrollment", high.display());
+    run(&cluster, 2, &format!("{issue} {}", u64::MAX));
+    assert_says(&run(&cluster, 0, &format!("{issue} 999999")), "supersedes");
+    let _ = run_as(&high, "cluster history").expect(1);
     assert!(!cluster.data_dir(1).join("REVOKED").exists());
+    assert_says(&run(&cluster, 0, &revoke("typo")), "no certificate named");
     run(&cluster, 0, "access revoke node-2 --kind node");
     assert_removed(&cluster, 2);
 
@@ -141,8 +150,11 @@ fn the_ca_key_replaces_a_revoked_cli_without_a_quorum() {
     assert_says(&run(&cluster, 1, "cluster history"), "'cli' was revoked");
     let new = cluster.dir().join("new");
     let issue = format!("certificates issue cli {}", new.display());
-    run(&cluster, 0, &issue);
+    let said = run(&cluster, 0, &issue);
+    assert_says(&said, "The certificate expires at 2");
+    assert_says(&said, &format!("cp {}/client/*", new.display()));
     let _ = run_as(&new, "cluster history").expect(0);
+    assert_says(&run_as(&new, "certificates renew --offline").stderr, "--ca");
 
     cluster.start_node(2);
     let history = ["cluster", "history", "--endpoint", &cluster.address(2)];

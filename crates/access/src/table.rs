@@ -310,6 +310,21 @@ impl AccessTable {
         Ok(())
     }
 
+    /// Checks the syntax of a credential's name.
+    ///
+    /// # Errors
+    /// A sentence, if the name is invalid.
+    pub fn check_name(name: &str) -> Result<(), String> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        if name.is_empty() || name.len() > 40 || !name.chars().all(is_allowed) {
+            return Err(format!(
+                "'{name}' is not a name for a credential: use 1 to 40 letters, digits, '-', '_' \
+                 and '.'"
+            ));
+        }
+        Ok(())
+    }
+
     fn add(
         &mut self,
         key: String,
@@ -319,13 +334,7 @@ impl AccessTable {
         created_s: u64,
         expires_s: Option<u64>,
     ) -> Result<(), String> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        if name.is_empty() || name.len() > 40 || !name.chars().all(is_allowed) {
-            return Err(format!(
-                "'{name}' is not a name for a credential: use 1 to 40 letters, digits, '-', '_' \
-                 and '.'"
-            ));
-        }
+        Self::check_name(name)?;
         if has_all_roles(name) {
             return Err(format!("the name '{name}' is reserved: choose another one"));
         }
@@ -397,9 +406,15 @@ impl AccessTable {
 
     /// Revokes all valid credentials with this name. Returns how many there were.
     pub fn revoke(&mut self, name: &str, now_s: u64) -> usize {
+        self.revoke_kind(name, None, now_s)
+    }
+
+    /// Like [`AccessTable::revoke`], but only for one kind, if given.
+    pub fn revoke_kind(&mut self, name: &str, kind: Option<&CredentialKind>, now_s: u64) -> usize {
         let mut revoked = 0;
         for credential in self.credentials.values_mut() {
-            if credential.name == name && credential.check_valid(now_s).is_ok() {
+            let has_kind = kind.is_none_or(|kind| *kind == credential.kind);
+            if has_kind && credential.name == name && credential.check_valid(now_s).is_ok() {
                 Arc::make_mut(credential).revoked_s = Some(now_s);
                 revoked += 1;
             }
@@ -559,6 +574,8 @@ mod tests {
             expired.to_string(),
             "'a' has expired at 1970-01-01T00:00:20Z"
         );
+        let other_kind = Some(&CredentialKind::Certificate);
+        assert_eq!(table.revoke_kind("b", other_kind, 30), 0);
         assert_eq!((table.revoke("b", 30), table.revoke("b", 30)), (1, 0));
         assert!(matches!(
             table.holder_of_token(&b, 30),

@@ -124,9 +124,11 @@ fn in_shop(more: &[(&str, &str)]) -> Vec<(String, String)> {
 async fn an_impossible_quorum_does_not_change_n() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let first = in_shop(&[("n", "2"), ("w", "4")]);
+    let first = in_shop(&[("n", "2"), ("w", "3"), ("pw", "2"), ("dw", "2")]);
     let remark = create_bucket(&client, "a", &first).await.unwrap().unwrap();
-    assert!(remark.contains("defaults for r, w,"), "{remark}");
+    assert!(remark.contains("w=all instead of 3"), "{remark}");
+    let created = client.bucket("a").manage(BucketAction::Show).await.unwrap();
+    assert_eq!([created.w, created.pw, created.dw], ["all", "2", "2"]);
 
     let second = in_shop(&[("n", "1")]);
     let remark = create_bucket(&client, "b", &second).await.unwrap().unwrap();

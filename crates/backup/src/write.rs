@@ -445,6 +445,37 @@ pub(crate) fn is_linearizable(properties: &[(String, String)]) -> bool {
     all.any(|(name, text)| name == "consistency" && text == Consistency::Linearizable.name())
 }
 
+/// The properties that are quorums.
+const QUORUMS: [&str; 5] = ["r", "w", "pr", "pw", "dw"];
+
+/// The properties to try in turn, since only the cluster knows the resulting replica count.
+/// Numeric quorums become `all`, the highest first. `n` is kept as long as possible, because it
+/// applies to all buckets of the replica set.
+fn reductions<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> {
+    let count = |&(name, text): &(&str, &str)| {
+        let number = text.parse::<u8>().ok();
+        number.filter(|number| *number > 1 && QUORUMS.contains(&name))
+    };
+    let mut attempts = Vec::new();
+    for keeps_n in [true, false] {
+        let mut kept = given.to_vec();
+        kept.retain(|(name, _)| keeps_n || *name != "n");
+        attempts.push(kept.clone());
+        while let Some(highest) = kept.iter().filter_map(count).max() {
+            for one in &mut kept {
+                if count(&*one) == Some(highest) {
+                    one.1 = "all";
+                }
+            }
+            attempts.push(kept.clone());
+        }
+        kept.retain(|(name, _)| !QUORUMS.contains(name));
+        attempts.push(kept);
+    }
+    attempts.dedup();
+    attempts
+}
+
 /// Creates a bucket although this cluster refused some of its properties, or refused to create it.
 /// Its keys can be stored as long as the bucket has the right kind. A bucket that names its
 /// regions must be created with them, because the data must not leave them. A linearizable bucket
@@ -465,21 +496,26 @@ async fn create_reduced(
         return Err(error);
     }
     let name = &missing.name;
-    // These depend on the nodes of the cluster. The first retry keeps `n`, because `n` applies to
-    // all buckets of the replica set.
-    let placement = ["n", "r", "w", "pr", "pw", "dw"];
+    let defaults = missing.properties();
+    let given = properties.iter().map(|(name, text)| (&**name, &**text));
+    let is_default = |name: &str, text: &str| defaults.iter().any(|(n, t)| *n == name && t == text);
+    let given = given.filter(|&(name, text)| !(QUORUMS.contains(&name) && is_default(name, text)));
+    let given = Vec::from_iter(given);
     let mut last = None;
-    for omitted in [&placement[1..], &placement] {
-        let kept = properties.iter().map(|(name, text)| (&**name, &**text));
-        let kept = kept.filter(|(name, _)| !omitted.contains(name));
-        let changes = changes_of(kept).map_err(internal::invalid_request)?;
+    for kept in reductions(&given) {
+        let changes = changes_of(kept.iter().copied()).map_err(internal::invalid_request)?;
         match client.bucket(name).manage(creation(changes)).await {
             Ok(created) => {
+                let mut parts = vec![created_text(&created, properties)];
+                for (name, text) in created.properties() {
+                    let old = property(properties, name).filter(|_| QUORUMS.contains(&name));
+                    if let Some(old) = old.filter(|old| *old != text) {
+                        parts.push(format!("{name}={text} instead of {old}"));
+                    }
+                }
                 return Ok(format!(
-                    "{} with the cluster's defaults for {}, because the given ones were refused: \
-                     {error}",
-                    created_text(&created, properties),
-                    omitted.join(", ")
+                    "{}, because the given properties were refused: {error}",
+                    parts.join(", ")
                 ));
             }
             Err(again) if is_final(&again) => last = Some(again),

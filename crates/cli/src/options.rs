@@ -58,7 +58,15 @@ impl AuthorityArgs {
             }
         };
         let within = dir.join("ca");
-        Ok(if within.is_dir() { within } else { dir })
+        let dir = if within.is_dir() { within } else { dir };
+        let certificate = dir.join("ca.pem");
+        if matches!(certificate.try_exists(), Ok(false)) {
+            return Err(Failure::new(format!(
+                "CA not found: {} does not exist; pass the CA's directory with --ca",
+                certificate.display()
+            )));
+        }
+        Ok(dir)
     }
 }
 
@@ -209,10 +217,14 @@ impl ValidityArgs {
     /// writes it for three months, the certificates expire before the cluster is in use.
     pub(crate) fn valid(self) -> Result<Option<Duration>, Failure> {
         match self.valid {
+            Some(valid) if valid.as_secs() == 0 => Err(Failure::Usage(
+                "--valid is too short: the certificate would expire at once; use at least 1s"
+                    .to_owned(),
+            )),
             Some(valid) if valid < DAY && !self.short_lived => {
                 let s = valid.as_secs();
                 let units = [(3_600, "h"), (60, "min")];
-                let whole = units.into_iter().find(|(unit, _)| s > 0 && s % unit == 0);
+                let whole = units.into_iter().find(|(unit, _)| s % unit == 0);
                 let (unit, name) = whole.unwrap_or((1, "s"));
                 Err(Failure::Usage(format!(
                     "--valid says {} {name}, but no connection to a node is possible after its \
@@ -294,12 +306,13 @@ mod tests {
             ("3m", "3 min,"),
             ("12h", "12 h,"),
             ("90s", "90 s,"),
-            ("0s", "0 s,"),
+            ("1s", "1 s,"),
         ] {
             let why = valid(text, false).unwrap_err();
             assert!(why.contains(understood), "{why}");
             assert_eq!(valid(text, true), Ok(Some(duration(text).unwrap())));
         }
+        assert!(valid("0s", true).unwrap_err().contains("too short"));
         assert_eq!(valid("1d", false), Ok(Some(DAY)));
         assert!(valid("3months", false).unwrap() > Some(90 * DAY));
     }

@@ -142,7 +142,8 @@ impl List {
         if format == Format::Json {
             return output::json(&json!({ "credentials": credentials }));
         }
-        let mut rows = output::table(&["NAME", "KIND", "ROLES", "BUCKETS", "EXPIRES", "STATE"]);
+        let columns = ["NAME", "KIND", "ROLES", "BUCKETS", "ROLES EXPIRE", "STATE"];
+        let mut rows = output::table(&columns);
         for credential in credentials {
             rows.add_row(row(credential, now_s));
         }

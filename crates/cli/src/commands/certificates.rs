@@ -109,7 +109,8 @@ struct Issue {
     dir: PathBuf,
 
     /// The enrollment of a node or of `cli`; the file REVOKED in a node's data directory has the
-    /// lowest valid one [default: ask the cluster]
+    /// lowest valid one. For `cli`, a higher number supersedes all earlier certificates on first
+    /// use [default: ask the cluster]
     #[arg(long, value_name = "N", conflicts_with = "roles")]
     enrollment: Option<u64>,
 
@@ -222,6 +223,16 @@ fn written(files: &Files, authority: &Authority) -> PathBuf {
     }
 }
 
+/// Prints when a new certificate expires, unless an external CA has yet to sign it.
+fn print_expiry(files: &Files, authority: &Authority) -> Result<(), Failure> {
+    if authority.is_external() {
+        return Ok(());
+    }
+    let new = Certificate::read(&files.certificate).map_err(Failure::new)?;
+    let until = quorate_trust::times(new.validity).until_text();
+    output::line(&format!("The certificate expires at {until}."))
+}
+
 /// Renews a certificate on disk. Returns its identity.
 fn renew_files(files: &Files, authority: &Authority, valid: Duration) -> Result<Identity, Failure> {
     let old = Certificate::read(&files.certificate).map_err(Failure::new)?;
@@ -331,6 +342,7 @@ impl Renew {
             let path = written(files, &authority);
             if format == Format::Table {
                 output::line(&format!("Wrote {} for {identity}.", path.display()))?;
+                print_expiry(files, &authority)?;
             }
             paths.push(path);
         }
@@ -394,6 +406,9 @@ impl Renew {
     }
 }
 
+/// The highest `--enrollment` of a client. It leaves room for later revocations.
+const CLIENT_ENROLLMENT_MAX: u64 = 1 << 48;
+
 impl Issue {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.grant.roles.is_empty() && !self.grant.buckets.is_empty() {
@@ -417,17 +432,20 @@ impl Issue {
         let enrollment = self.begin_enrollment(&ca, &authority, &identity)?;
         quorate_server::issue(&ca, &self.name, enrollment, valid, &self.dir)
             .map_err(Failure::new)?;
-        let (certificate, key) = (written(&files, &authority), files.key);
+        let (certificate, key) = (written(&files, &authority), &files.key);
         match format {
             Format::Json => {
                 output::json(&serde_json::json!({ "certificate": certificate, "key": key }))
             }
-            Format::Table => output::line(&format!(
-                "Wrote {} and {} for {}.",
-                certificate.display(),
-                key.display(),
-                self.name
-            )),
+            Format::Table => {
+                output::line(&format!(
+                    "Wrote {} and {} for {}.",
+                    certificate.display(),
+                    key.display(),
+                    self.name
+                ))?;
+                print_expiry(&files, &authority)
+            }
         }
     }
 
@@ -440,6 +458,15 @@ impl Issue {
         identity: &Identity,
     ) -> Result<u64, Failure> {
         if let (Some(enrollment), Identity::Client(_)) = (self.enrollment, identity) {
+            if enrollment > CLIENT_ENROLLMENT_MAX {
+                return Err(Failure::Usage(format!(
+                    "enrollment too high: the limit is {CLIENT_ENROLLMENT_MAX}; omit --enrollment"
+                )));
+            }
+            output::remark(
+                "On first use, this certificate supersedes those with lower enrollments. Nodes \
+                 reject it if its enrollment is far above the one in their file REVOKED.",
+            );
             return Ok(enrollment);
         }
         let mut addresses = match self.cluster.load() {
@@ -540,11 +567,23 @@ impl Issue {
         }
         match format {
             Format::Json => output::json(&serde_json::json!({ "config": config })),
-            Format::Table => output::line(&format!(
-                "Wrote {} for {}. Keep its directory secret: it includes the private key.",
-                config.display(),
-                self.name
-            )),
+            Format::Table => {
+                output::line(&format!(
+                    "Wrote {} for {}. Keep its directory secret: it includes the private key.",
+                    config.display(),
+                    self.name
+                ))?;
+                let dir = self.dir.join("client");
+                print_expiry(&Files::in_dir(&dir, "client"), authority)?;
+                if self.name == OPERATOR {
+                    output::remark(&format!(
+                        "To replace a revoked certificate in the cluster directory, run:\n  \
+                         cp {}/* CLUSTER_DIR/client/",
+                        dir.display()
+                    ));
+                }
+                Ok(())
+            }
         }
     }
 }

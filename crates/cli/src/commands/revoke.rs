@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quorate_access::OPERATOR;
+use quorate_access::{AccessTable, CredentialKind, OPERATOR};
 use quorate_client::Client;
 use quorate_client::internal::RevokeOutcome;
 use quorate_protocol::{AUTHORITY_NAME, KnownLayouts, NonMember, Quorum, Revocations};
@@ -94,8 +94,13 @@ impl Revoke {
         let others = running.as_deref().unwrap_or_default();
         let revoked = self.resolve(&client, &known, others).await?;
         if revoked.nodes().next().is_none() && self.name != OPERATOR {
+            let kind = match self.kind {
+                Some(Kind::Token) => Some(CredentialKind::Token),
+                Some(Kind::Certificate) => Some(CredentialKind::Certificate),
+                Some(Kind::Node) | None => None,
+            };
             let marked = access::change(&client, |table| {
-                Ok(table.revoke(&self.name, access::now_s()))
+                Ok(table.revoke_kind(&self.name, kind.as_ref(), access::now_s()))
             });
             if let Err(why) = marked.await {
                 output::remark(&format!("Backups may not include this revocation: {why}"));
@@ -141,6 +146,9 @@ impl Revoke {
         match (self.kind, name) {
             (Some(Kind::Node), _) => {}
             (Some(Kind::Certificate), _) | (None, OPERATOR) => {
+                if name != OPERATOR {
+                    self.check_certificate(client).await?;
+                }
                 listed.revoke_client(name, next_enrollment);
             }
             _ => listed = self.look_up(client).await?,
@@ -188,6 +196,25 @@ impl Revoke {
             ));
         }
         Ok(revoked)
+    }
+
+    /// Rejects an invalid name or that of a token. An unknown name causes only a warning, because
+    /// the table may have been overwritten.
+    async fn check_certificate(&self, client: &Client) -> Result<(), Failure> {
+        let name = &self.name;
+        AccessTable::check_name(name).map_err(Failure::Usage)?;
+        let warning = match self.look_up(client).await {
+            Ok(found) if found.client(name) > 0 => return Ok(()),
+            Ok(found) if !found.is_empty() => {
+                return Err(Failure::Usage(format!(
+                    "{name} is a token, not a certificate: use --kind token"
+                )));
+            }
+            Ok(_) => format!("no certificate named {name} was found. Check the spelling"),
+            Err(_) => format!("cannot read the access table. If {name} is a token, it stays valid"),
+        };
+        output::remark(&format!("Warning: {warning}."));
+        Ok(())
     }
 
     /// The revocations of the access table's entries with this name. This includes entries that are

@@ -304,8 +304,7 @@ pub(super) fn impossible_quorum(
             {
                 return Some(format!(
                     "bucket '{}' has {property}={text}, and the replica set '{}' would have \
-                     {replicas} replicas of each key: lower the quorum first, or use \
-                     --override-buckets",
+                     {replicas} replicas of each key",
                     bucket.name, bucket.replica_set
                 ));
             }
@@ -419,7 +418,9 @@ pub(super) mod tests {
             "0 B to copy, and 2.00 MiB to free",
             "A quorum exceeds the replica count: bucket 'orders' has r=2",
         ];
-        assert_says(&plan_text(shop(3), Some(to(1, &["eu"], "eu"))), &parts);
+        let text = plan_text(shop(3), Some(to(1, &["eu"], "eu")));
+        assert_says(&text, &parts);
+        assert!(!text.contains("--override-buckets"), "{text}");
     }
 
     #[test]

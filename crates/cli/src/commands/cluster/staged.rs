@@ -213,7 +213,10 @@ impl Staged {
             if !override_buckets && let StagedChange::Alter(alteration) = change {
                 let buckets = all_buckets(client).await?;
                 if let Some(why) = impossible_quorum(&alteration.set, &next, &buckets) {
-                    return Err(Failure::new(format!("{why}; nothing was staged")));
+                    return Err(Failure::new(format!(
+                        "{why}: lower the quorum first, or use --override-buckets; nothing was \
+                         staged"
+                    )));
                 }
             }
         }

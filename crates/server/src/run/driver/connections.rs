@@ -179,7 +179,9 @@ impl Driver {
         if sender.peer_name().is_revoked(&revoked) {
             return;
         }
-        self.revoke_earlier_enrollments(sender.peer_name());
+        if let Err(why) = self.revoke_earlier_enrollments(sender.peer_name()) {
+            return sender.close(&why);
+        }
         self.send_revocations(&sender);
         let Direction::Dialled(node) = direction else {
             // The peer may have restarted, or given up the older connections during a partition.

@@ -55,7 +55,7 @@ impl Departure {
             Departure::Draining { .. } => match request {
                 Request::Describe | Request::Status | Request::Layouts => None,
                 Request::Revocations | Request::Revoke(_) => None,
-                _ => Some(Refusal::Draining),
+                _ => self.not_ready().map(Refusal::Recovering),
             },
             Departure::Removed(reason) => Some(Refusal::Recovering(reason.clone())),
         }

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use quorate_access::audit;
 use quorate_node::{Caller, Output, SmallMap};
 use quorate_protocol::{
     Answer, Header, LifecycleState, Message, NonMember, Refusal, Request, RequestId, Revocations,
@@ -68,13 +69,21 @@ impl Driver {
     }
 
     /// A client's enrollment supersedes its earlier ones. Otherwise a number that an operator has
-    /// chosen too high would escape the next revocation.
-    pub(super) fn revoke_earlier_enrollments(&mut self, peer: &PeerName) {
+    /// chosen too high would escape the next revocation. Fails if it is far above the known one.
+    pub(super) fn revoke_earlier_enrollments(&mut self, peer: &PeerName) -> Result<(), String> {
         if let Identity::Client(name) = &peer.identity {
             let mut earlier = Revocations::default();
             earlier.revoke_client(name, peer.enrollment);
-            self.adopt_revocations(&earlier);
+            self.try_revoke(&earlier).map_err(|_| {
+                format!(
+                    "enrollment too high: the certificate '{name}' has {}, and this node expects \
+                     {}; create a new one with `quorate certificates issue`",
+                    peer.enrollment,
+                    self.config.endpoint.revocations().client(name)
+                )
+            })?;
         }
+        Ok(())
     }
 
     /// Sends all revocations that this peer may know.
@@ -135,7 +144,14 @@ impl Driver {
             return;
         };
         let for_clients = announcement(new.of_nodes());
-        tracing::info!(node = self.config.name, what = new.to_string(), "revoked");
+        tracing::info!(
+            target: audit::TARGET,
+            node = self.config.name,
+            action = "revocation.record",
+            resource = audit::bounded(&new),
+            outcome = "ok",
+            "recorded a revocation; later enrollments remain valid"
+        );
         self.config.endpoint.revoke(&new);
         self.config.access.revoke(&new);
         self.revocation.needs_save = true;

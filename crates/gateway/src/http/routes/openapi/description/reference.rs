@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 /// A type with more words is only called a string.
 const WORDS_MAX: usize = 8;
 
-/// The names and contents of the pages: two for the requests, and two for their documents.
+/// The names and contents of the pages: two for the requests, and three for their documents.
 pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
     let mut about_data = BTreeSet::new();
     let operations = object(&document["paths"]).flat_map(|(_, path)| object(path));
@@ -19,12 +19,19 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
         ("http.md", requests),
         ("http-data.md", introduction("keys and buckets")),
         ("http-cluster.md", introduction("the cluster")),
+        ("http-layouts.md", introduction("layouts")),
         ("http-locks.md", locks),
     ];
     let mut links = vec![("http.md", "problems".to_owned())];
     for (name, schema) in object(&document["components"]["schemas"]) {
         let is_data = about_data.contains(format!("#/components/schemas/{name}").as_str());
-        let (file, page) = &mut pages[if is_data { 1 } else { 2 }];
+        let topic = match name.as_str() {
+            _ if is_data => 1,
+            "NodeProgress" | "PlannedNode" => 3,
+            _ if name.starts_with("Layout") => 3,
+            _ => 2,
+        };
+        let (file, page) = &mut pages[topic];
         *page += &format!("\n## {name}\n\n{}", describe_schema(document, schema));
         links.push((*file, name.to_lowercase()));
     }
@@ -64,8 +71,9 @@ fn requests(document: &Json) -> (String, String) {
         "# HTTP reference\n\n\
          This page is generated from the [OpenAPI document](openapi.json), which every node \
          returns at\n`/openapi.json`. [The guides](../using/keys.md) explain the \
-         requests. Two more pages list the\nJSON documents: about [keys and \
-         buckets](http-data.md), and about [the cluster](http-cluster.md).\n\n{}\n",
+         requests. More pages list the\nJSON documents: about [keys and \
+         buckets](http-data.md), [the cluster](http-cluster.md) and\n\
+         [layouts](http-layouts.md).\n\n{}\n",
         text(&document["info"]["description"])
     );
     page += "\nAny answer may have these headers:\n\n| header | meaning |\n|---|---|\n";
