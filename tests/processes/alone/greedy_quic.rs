@@ -26,6 +26,7 @@ fn assert_bounded(limit: &str, abuse: impl Fn(&mut RawClient)) {
         }
     }
     let peak = peak_memory(cluster.node(1).id());
+    println!("peak: {} MiB", peak >> 20);
     assert!(peak < 512 << 20, "{} MiB", peak >> 20);
     assert_named(&mut cluster, limit);
 }
@@ -62,4 +63,36 @@ fn unread_responses_do_not_fill_the_memory() {
         }
         assert!(client.ask(Request::Describe).is_some());
     });
+}
+
+/// Node 1 has no replica of some keys, and does not know the size of their values.
+#[test]
+#[ignore = "measures latency or memory"]
+fn unread_responses_to_forwarded_gets_do_not_fill_the_memory() {
+    let _alone = super::ALONE.blocking_lock();
+    let mut cluster = Cluster::start_with(3, |_, server| {
+        server.env("QUORATE_MEMORY_BYTES", "512 MiB");
+    });
+    cluster.ok(&["bucket", "create", "b", "--n", "2"]);
+    let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
+    let (keys, value) = (8, "x".repeat(8 << 20));
+    for key in 0..keys {
+        let url = cluster.url(1, "b", &format!("large-{key}"));
+        assert_eq!(http().put(&url).send(&value).unwrap().status(), 204);
+    }
+    let mut held = Vec::new();
+    for number in 0..16 {
+        let mut client = RawClient::connect(&cluster, &greedy).expect("below the limit");
+        for id in 2..100 {
+            let request = get(&format!("large-{}", id % keys));
+            client.connection.send(frame(id, request)).unwrap();
+        }
+        client.ask(Request::Describe);
+        held.push(client);
+        assert_served(&light, &number.to_string(), "small");
+    }
+    let peaks = [1, 2, 3].map(|node| peak_memory(cluster.node(node).id()) >> 20);
+    println!("peaks: {peaks:?} MiB");
+    assert!(peaks.iter().all(|peak| *peak < 512), "{peaks:?} MiB");
+    assert_named(&mut cluster, "response memory");
 }
