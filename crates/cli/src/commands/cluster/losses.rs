@@ -33,7 +33,7 @@ pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayout) -> Losses {
 
 /// The buckets that lose their last region with the next layout.
 #[derive(Default)]
-pub(super) struct LastRegions {
+pub(super) struct BucketsLosingLastRegion {
     pub(super) warnings: Vec<String>,
     /// The buckets that block the change, because their nodes are not dead.
     pub(super) leaving: Vec<String>,
@@ -44,11 +44,11 @@ pub(super) async fn last_regions(
     known: &KnownLayouts,
     next: &Layout,
     apply: &ApplyLayout,
-) -> Result<LastRegions, Failure> {
+) -> Result<BucketsLosingLastRegion, Failure> {
     let live = &known.live;
     let keeps = |region: &str| next.regions().any(|kept| kept == region);
     if live.all().flat_map(Layout::regions).all(keeps) {
-        return Ok(LastRegions::default());
+        return Ok(BucketsLosingLastRegion::default());
     }
     let mut then = live.clone();
     then.changes.push(LayoutChange::new(ProposedLayout {
@@ -79,7 +79,7 @@ pub(super) async fn last_regions(
             last_region_text(&leaving)
         ));
     }
-    Ok(LastRegions {
+    Ok(BucketsLosingLastRegion {
         warnings: words,
         leaving,
     })

@@ -198,11 +198,11 @@ pub(super) async fn planned(
         concerns.push(warning);
         is_forced = true;
     }
-    let mut told = as_bytes(&apply)?;
+    let mut hash_input = as_bytes(&apply)?;
     for name in BTreeSet::from_iter(&last_regions.leaving) {
-        told.extend(serde_json::to_vec(name).map_err(Failure::new)?);
+        hash_input.extend(serde_json::to_vec(name).map_err(Failure::new)?);
     }
-    let plan = blake3::hash(&told).to_hex()[..8].to_owned();
+    let plan = blake3::hash(&hash_input).to_hex()[..8].to_owned();
     let machines = Machines::of(current.nodes().iter().chain(next.nodes()));
     let mut summary = describe(current.nodes(), staged.changes.iter());
     summary.sort_unstable();
@@ -251,7 +251,7 @@ pub(super) fn missing_nodes(
     status: &ClusterStatus,
 ) -> Vec<String> {
     let mut words = Vec::new();
-    let answers = |id: NodeId| status.nodes.iter().any(|told| told.id == id.0);
+    let answers = |id: NodeId| status.nodes.iter().any(|node| node.id == id.0);
     let all = live.all().flat_map(Layout::nodes).map(|spec| spec.id);
     let all: BTreeSet<NodeId> = all.filter(|id| !live.is_dead(*id)).collect();
     for spec in all.into_iter().filter_map(|id| live.node(id)) {
