@@ -28,7 +28,7 @@ fn replica() {
     let layers = &[
         "Replica notifications session units",
         "rows",
-        "dots durability merkle read",
+        "dots durability merkle prefetch read",
         "write",
         "deletion",
         "vnode",

@@ -19,8 +19,8 @@ use quorate_ring::NodeId;
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
+use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::hints::{Hint, HintKey, wanted_hints};
-use crate::replica::rows::prefetch::Prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 

@@ -36,7 +36,8 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::encoded;
 use crate::replica::merkle::trees::Differing;
-use crate::replica::rows::prefetch::{self, Prefetch};
+use crate::replica::prefetch::Prefetch;
+use crate::replica::rows::prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 

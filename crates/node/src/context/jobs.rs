@@ -18,12 +18,13 @@ use crate::api::WorkClass;
 use crate::context::reconcile::ReconcileJob;
 use crate::context::tombstone_count::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
-use crate::replica::deletion::bucket_purge::{BucketPurgeJob, CleanupJob};
+use crate::replica::deletion::bucket_purge::BucketPurgeJob;
+use crate::replica::deletion::vnode_cleanup::CleanupJob;
 use crate::replica::merkle::roots::RootsJob;
 use crate::replica::merkle::trees::PartsJob;
+use crate::replica::prefetch::Prefetch;
 use crate::replica::read::scan::ScanJob;
 use crate::replica::recovery::rebuild::RebuildJob;
-use crate::replica::rows::prefetch::Prefetch;
 use crate::time::Time;
 
 /// How long maintenance waits after a failed read of the disk, or if the disk is behind with its

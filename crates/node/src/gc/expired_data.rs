@@ -25,7 +25,8 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::expired_data::{KEYS_AT_ONCE, Waiting};
-use crate::replica::rows::prefetch::{self, Prefetch};
+use crate::replica::prefetch::Prefetch;
+use crate::replica::rows::prefetch;
 use crate::time::Time;
 
 /// The share of the disk that a visit of one key counts for, in bytes, besides its value. It is

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::expiry::SLICE_EVERY_US;
-use crate::replica::rows::prefetch::Prefetch;
+use crate::replica::prefetch::Prefetch;
 use crate::time::Time;
 
 /// The sweep prefetches the rows that will be due within this time, because it runs a little later.

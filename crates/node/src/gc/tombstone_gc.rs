@@ -39,7 +39,8 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
 use crate::replica::deletion::tombstones::IndexPage;
-use crate::replica::rows::prefetch::{self, Prefetch};
+use crate::replica::prefetch::Prefetch;
+use crate::replica::rows::prefetch;
 use crate::replica::units::rate_limit_bytes;
 use crate::time::Time;
 

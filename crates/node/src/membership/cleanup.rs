@@ -16,7 +16,7 @@ use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::membership::Membership;
-use crate::replica::deletion::bucket_purge::CleanupJob;
+use crate::replica::deletion::vnode_cleanup::CleanupJob;
 use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::rows::{expiry_index, vnode_rows};
 use crate::replica::units::SEEK_UNITS;

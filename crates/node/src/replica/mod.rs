@@ -15,6 +15,7 @@ pub(crate) mod durability;
 mod hints;
 pub(crate) mod merkle;
 pub(crate) mod notifications;
+pub(crate) mod prefetch;
 pub(crate) mod read;
 pub(crate) mod recovery;
 pub(crate) mod rows;

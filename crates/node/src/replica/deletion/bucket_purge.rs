@@ -5,8 +5,6 @@
 //!
 //! A small bucket is deleted key by key. The records of a large one are deleted by ranges. Its
 //! leaves and its rows in the expiry index are not contiguous, so scans find them afterwards.
-//!
-//! This module also has the job that deletes the data of a vnode, see `membership::cleanup`.
 
 use std::ops::{ControlFlow, Range};
 
@@ -23,8 +21,7 @@ use crate::replica::rows::bulk_delete::{DeletedRecord, IndexDeletion, RecordDele
 use crate::replica::rows::hints::{self, HintKey};
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::Shape;
-use crate::replica::rows::vnode_rows::VnodeDeletion;
-use crate::replica::rows::{KeyRef, expiry_index, meta, prefetch, skip_corrupt, tombstone_index};
+use crate::replica::rows::{KeyRef, expiry_index, meta, skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A scan passes about this many leaves in the time that the point deletes of one key take.
@@ -299,38 +296,5 @@ impl<W> Replica<W> {
         }
         self.follow_leaf(leaf, digest, None);
         self.note_for_scrub(leaf.at, digest, None);
-    }
-}
-
-/// The data of one vnode that is to be deleted.
-#[derive(Debug)]
-pub(crate) struct CleanupJob {
-    pub(crate) vnode: VnodeId,
-    pub(crate) records: RecordDeletion,
-    /// The scan of the expiry index. Of the jobs that begin together, one scans it for all.
-    pub(crate) expiries: Option<IndexDeletion>,
-    /// The other rows of the vnode.
-    pub(crate) rows: VnodeDeletion,
-}
-
-impl CleanupJob {
-    /// What the next slice reads.
-    pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
-        if let Some(from) = self.records.position() {
-            return vec![prefetch::records(self.vnode.partition, from, units)];
-        }
-        if let Some(index) = &self.expiries {
-            return Vec::from_iter(index.wanted(units));
-        }
-        self.rows.wanted(units)
-    }
-
-    pub(crate) fn new(vnode: VnodeId, expiries: Option<IndexDeletion>) -> Self {
-        CleanupJob {
-            vnode,
-            records: RecordDeletion::of_partition(vnode.partition),
-            expiries,
-            rows: VnodeDeletion::new(vnode),
-        }
     }
 }

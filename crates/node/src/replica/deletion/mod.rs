@@ -6,3 +6,4 @@ pub(crate) mod expired_data;
 pub(crate) mod expiry;
 pub(crate) mod residual_tombstones;
 pub(crate) mod tombstones;
+pub(crate) mod vnode_cleanup;
