@@ -28,11 +28,11 @@ fn replica() {
     let layers = &[
         "Replica notifications session units",
         "rows",
-        "dots durability merkle prefetch read",
+        "dots durability engine merkle prefetch read",
         "write",
         "deletion",
         "vnode",
-        "acceptor hints recovery",
+        "acceptor hints loader metadata recovery",
     ];
     assert_layers("node", &["replica"], layers);
 }
@@ -55,6 +55,23 @@ fn node_names_column_families_and_builds_keys_only_in_the_rows_of_its_replica() 
         }
     }
     assert!(wrong.is_empty(), "move this to `replica::rows`: {wrong:#?}");
+}
+
+/// The replica's storage is private, except for one read-only accessor behind `Node::storage`.
+#[test]
+fn node_exposes_its_storage_only_to_the_driver() {
+    let mut calls = Vec::new();
+    for (file, path) in modules(&sources_of("node"), &[]) {
+        if path.first().is_some_and(|folder| folder == "replica") {
+            continue;
+        }
+        let source = fs::read_to_string(file).expect("the file is readable");
+        let code = code_in(&source);
+        for accessor in [".storage()", ".storage_for_driver()"] {
+            calls.extend(code.matches(accessor).map(|_| path.join("::")));
+        }
+    }
+    assert_eq!(calls, ["node::status"], "add a method to `Replica` instead");
 }
 
 /// These modules share the request table of one `Coordinator`, whose types are the lowest layer.

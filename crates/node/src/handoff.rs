@@ -128,7 +128,7 @@ impl Worker for Handoff {
             .get(&target)
             .and_then(|progress| progress.from.as_deref());
         let wanted = || vec![wanted_hints(target, from, SLICE_COUNT, SLICE_BYTES)];
-        if !self.prefetch.may_run(cx.replica.storage(), target, wanted) {
+        if !self.prefetch.may_run(&cx.replica, target, wanted) {
             return;
         }
         self.last = Some(target);

@@ -353,8 +353,7 @@ impl AntiEntropy {
                     .rows_of(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
             )
         };
-        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(cx.replica.storage(), (), wanted)
-        {
+        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(&cx.replica, (), wanted) {
             exchange.step = Step::Prefetch;
             return self.keep(exchange);
         }

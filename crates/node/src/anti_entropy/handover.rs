@@ -86,7 +86,7 @@ impl AntiEntropy {
         let (vnode, peer) = (exchange.vnode, exchange.peer);
         while let Some(from) = exchange.unsent_tombstones.take() {
             let wanted = || vec![prefetch::tombstones(vnode, Some(&from), TOMBSTONES_AT_ONCE)];
-            if !exchange.prefetch.may_run(cx.replica.storage(), (), wanted) {
+            if !exchange.prefetch.may_run(&cx.replica, (), wanted) {
                 (exchange.unsent_tombstones, exchange.step) = (Some(from), Step::Prefetch);
                 return self.keep(exchange);
             }

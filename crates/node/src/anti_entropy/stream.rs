@@ -28,7 +28,7 @@ use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
-use crate::replica::rows::disk_order::{PAGE_BYTES_MAX, read_page};
+use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
 use crate::replica::rows::prefetch::Keys;
 use crate::replica::units::{cost, refused};
 use crate::replica::unreadable;
@@ -170,8 +170,10 @@ impl AntiEntropy {
             return reply(None);
         }
         let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
-        let storage = cx.replica.storage();
-        let page = match read_page(storage, vnode.partition, &asked.from, units, is_wanted) {
+        let page = cx
+            .replica
+            .record_page(vnode.partition, &asked.from, units, is_wanted);
+        let page = match page {
             Ok(page) => page,
             Err(error) => return refused(unreadable(&error)),
         };

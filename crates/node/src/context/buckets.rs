@@ -9,13 +9,12 @@ use quorate_protocol::{
     RequestId,
 };
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, StorageError};
+use quorate_storage::StorageError;
 
 use crate::api::{Event, Output};
 use crate::cluster::target::Target;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
-use crate::replica::rows::meta;
 
 impl NodeContext {
     /// Merges an entry that a coordinator proposes. The reply confirms that the entry is on disk,
@@ -106,13 +105,12 @@ impl NodeContext {
                 self.on_new_set(set);
             }
         }
-        let mut batch = Batch::new();
-        meta::put_bucket(&merged.entry, &mut batch);
         if let Some(id) = merged.dropped_before {
-            meta::put_bucket_purge(id, &mut batch);
             self.purge_before(id, false);
         }
-        let committed = self.replica.commit(batch);
+        let committed = self
+            .replica
+            .store_bucket(&merged.entry, merged.dropped_before);
         if let Some(id) = merged.began {
             self.replica.generation_began(id, committed.is_ok());
         }
@@ -127,7 +125,7 @@ impl NodeContext {
 
     /// Continues to delete the data of dropped buckets where the node stopped before its restart.
     pub(crate) fn resume_bucket_purges(&mut self) -> Result<(), StorageError> {
-        for id in meta::bucket_purges(self.replica.storage())? {
+        for id in self.replica.pending_bucket_purges()? {
             self.purge_before(id, true);
         }
         Ok(())

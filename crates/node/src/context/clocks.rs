@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{CommitReport, Refusal, span_text};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, StorageError};
+use quorate_storage::StorageError;
 
 use crate::cluster::clocks::{ClockState, Clocks};
 use crate::context::NodeContext;
-use crate::replica::rows::meta;
 
 impl NodeContext {
     /// Whether this node's wall clock is right.
@@ -29,7 +28,7 @@ impl NodeContext {
 
     /// Loads the majority that has outvoted this node's clock before its start, if there was one.
     pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
-        self.stored_outvoted_by = meta::outvoted_by(self.replica.storage())?;
+        self.stored_outvoted_by = self.replica.outvoted_by()?;
         let mut majority = self.stored_outvoted_by.clone();
         majority.retain(|node| self.peers.contains_key(node));
         self.clocks = Clocks::after_start(majority);
@@ -45,10 +44,8 @@ impl NodeContext {
         if majority == self.stored_outvoted_by {
             return;
         }
-        let mut batch = Batch::new();
-        meta::put_outvoted_by(&majority, &mut batch);
         // A node whose disk has failed coordinates no writes, so it can do without the row.
-        if self.replica.commit_synced(batch).is_ok() {
+        if self.replica.store_outvoted_by(&majority).is_ok() {
             self.stored_outvoted_by = majority;
         }
     }

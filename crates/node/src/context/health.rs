@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use quorate_protocol::{HealthReport, RequestId, Suspicion, Symptom};
 use quorate_ring::NodeId;
-use quorate_storage::Batch;
 
 use crate::cluster::monitoring::FAR;
 use crate::cluster::quorum::ReplicaNode;
@@ -252,7 +251,7 @@ impl NodeContext {
                 Some(Symptom::SyncsHang | Symptom::Slow | Symptom::SlowLink)
             )
         {
-            let _ = self.replica.commit_synced(Batch::new());
+            let _ = self.replica.force_sync();
             health.oldest_commit_at = Some(self.now);
         }
     }

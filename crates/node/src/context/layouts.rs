@@ -13,7 +13,6 @@ use quorate_protocol::{
     ReplicaRequest,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use quorate_storage::Batch;
 
 use crate::api::Event;
 use crate::cluster::latency::Distance;
@@ -21,8 +20,8 @@ use crate::cluster::layouts::Layouts;
 use crate::cluster::monitoring::Monitoring;
 use crate::context::{NodeContext, Peer, Waiter};
 use crate::levels;
+use crate::replica::metadata::LayoutHistoryUpdate;
 use crate::replica::recovery::rollback::Verifiers;
-use crate::replica::rows::meta;
 
 impl NodeContext {
     /// Marks the data of this node with the level of a layout, before the layout is stored.
@@ -78,22 +77,22 @@ impl NodeContext {
         }
     }
 
-    /// Adds the layouts that are newer than those in `before` to the stored history, with the time
-    /// of day. Also adds the latest layout of `before`, if the history does not contain it yet.
-    pub(crate) fn record_history(&self, before: &Layouts, batch: &mut Batch) {
+    /// The history update that adds the layouts newer than `before`, with the current time. It also
+    /// adds the newest layout of `before` if the history lacks it.
+    pub(crate) fn history_update(&self, before: &Layouts) -> LayoutHistoryUpdate {
+        let mut added = Vec::new();
         let mut put = |layout: &Layout, since_s: u64, dead: BTreeSet<NodeId>| {
-            let past = PastLayout {
+            added.push(PastLayout {
                 version: layout.version(),
                 since_s,
                 nodes: layout.nodes().to_vec(),
                 dead,
                 level: layout.level(),
                 altered_sets: layout.altered_sets().clone(),
-            };
-            meta::put_past_layout(&past, batch);
+            });
         };
         let first = before.newest();
-        let is_stored = meta::has_past_layout(self.replica.storage(), first.version());
+        let is_stored = self.replica.layout_history_contains(first.version());
         if matches!(is_stored, Ok(false)) {
             put(first, 0, BTreeSet::new());
         }
@@ -108,15 +107,15 @@ impl NodeContext {
                 chosen.map_or_else(BTreeSet::new, |c| c.dead.clone()),
             );
         }
-        let newest = self.layouts.version();
-        if let Some(old) = newest.checked_sub(HISTORY_MAX) {
-            meta::delete_past_layout(old, batch);
+        LayoutHistoryUpdate {
+            added,
+            evicted_version: self.layouts.version().checked_sub(HISTORY_MAX),
         }
     }
 
     /// What this node knows of layouts, for operators.
     pub(crate) fn known_layouts(&self) -> Result<KnownLayouts, Refusal> {
-        let history = meta::past_layouts(self.replica.storage());
+        let history = self.replica.layout_history();
         let mut history = history.map_err(|e| crate::replica::unreadable(&e))?;
         if history.is_empty() {
             let first = self.layouts.newest();

@@ -18,7 +18,7 @@ use quorate_protocol::{
     BucketId, HandshakeRequest, HandshakeResponse, LifecycleState, MaintenanceRequest, Refusal,
 };
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
+use quorate_storage::CommitSeq;
 
 use crate::api::{Event, StartCommand};
 use crate::config::LossCause;
@@ -26,7 +26,7 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::permissions::{Permission, Role, Standing};
 use crate::replica::merkle::sums::is_own_bucket;
-use crate::replica::rows::meta::{self, LifecycleRow, Origin};
+use crate::replica::metadata::{LifecycleRow, Origin};
 use crate::time::Time;
 
 /// For how long the first founder admits further founders after it has admitted one. Waiting nodes
@@ -50,23 +50,23 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Reads the state. A new directory gets `random_id` as its id.
-    pub(crate) fn load(storage: &dyn Storage, random_id: u64) -> Result<Self, StorageError> {
-        let row = meta::lifecycle(storage)?.unwrap_or(LifecycleRow {
+    /// Restores the stored state. A new directory has none, and gets `random_id` as its id.
+    pub(crate) fn new(stored: Option<LifecycleRow>, random_id: u64) -> Self {
+        let row = stored.unwrap_or(LifecycleRow {
             directory: random_id,
             origin: Origin::Empty,
             synced_after_losses: None,
             recovered_after_losses: None,
             amnesia_up_to: 0,
         });
-        Ok(Lifecycle {
+        Lifecycle {
             row,
             stored_at: None,
             responded: BTreeSet::new(),
             intact: BTreeSet::new(),
             newest_version: 0,
             admits_until: Time::default(),
-        })
+        }
     }
 
     fn is_intact(&self) -> bool {
@@ -166,9 +166,7 @@ impl NodeContext {
     /// Changes the durable state. After a disk failure, the change lasts until the next start.
     fn update_lifecycle_row(&mut self, change: impl FnOnce(&mut LifecycleRow)) {
         change(&mut self.lifecycle.row);
-        let mut batch = Batch::new();
-        meta::put_lifecycle(&self.lifecycle.row, &mut batch);
-        self.lifecycle.stored_at = Some(self.replica.commit_synced_unchecked(batch));
+        self.lifecycle.stored_at = Some(self.replica.store_lifecycle(&self.lifecycle.row));
         self.update_standing();
     }
 
@@ -263,13 +261,11 @@ impl NodeContext {
         from: NodeId,
         request: &HandshakeRequest,
     ) -> Result<(HandshakeResponse, bool), Refusal> {
-        let known = meta::first_directory(self.replica.storage(), from);
+        let known = self.replica.first_directory(from);
         let known = known.map_err(|error| crate::replica::unreadable(&error))?;
         let mut needs_sync = false;
         if let (None, Some(directory)) = (known, request.directory) {
-            let mut batch = Batch::new();
-            meta::put_first_directory(from, directory, &mut batch);
-            needs_sync = self.replica.commit(batch).is_ok();
+            needs_sync = self.replica.store_first_directory(from, directory).is_ok();
         }
         let may_found = request.directory.is_some() && self.layouts.node(from).is_some();
         if self.lifecycle.row.origin == Origin::FirstFounder && may_found {

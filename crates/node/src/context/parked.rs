@@ -141,8 +141,7 @@ impl NodeContext {
         shortcut: impl FnOnce() -> Option<Shortcut>,
         rows: impl FnOnce() -> Vec<Row>,
     ) -> Option<Wait> {
-        let storage = self.replica.storage();
-        let is_prefetched = storage.is_slow() || keys > KEYS_WITHOUT_PREFETCH_MAX;
+        let is_prefetched = self.replica.has_slow_reads() || keys > KEYS_WITHOUT_PREFETCH_MAX;
         if !is_prefetched && self.parked.entries.is_empty() {
             return None;
         }
@@ -151,7 +150,7 @@ impl NodeContext {
             Some(shortcut) => vec![Wanted::Either(shortcut, rows.clone())],
             None => prefetch::wanted(rows.iter().cloned()),
         };
-        let prefetch = || storage.prefetch(wanted(), Priority::Request);
+        let prefetch = || self.replica.prefetch(wanted(), Priority::Request);
         let ticket = is_prefetched.then(prefetch).flatten();
         let is_behind = || rows.iter().any(|row| self.parked.by_row.contains_key(row));
         (ticket.is_some() || is_behind()).then_some(Wait { ticket, rows })
@@ -160,10 +159,10 @@ impl NodeContext {
     /// Like [`NodeContext::wait_for_rows`], for a request of maintenance. It keeps no order,
     /// because requests of clients would have to wait behind it.
     pub(crate) fn wait_in_background(&self, wanted: impl FnOnce() -> Vec<Wanted>) -> Option<Wait> {
-        let storage = self.replica.storage();
-        let ticket = storage
-            .is_slow()
-            .then(|| storage.prefetch(wanted(), Priority::Background))??;
+        let ticket = self
+            .replica
+            .has_slow_reads()
+            .then(|| self.replica.prefetch(wanted(), Priority::Background))??;
         Some(Wait {
             ticket: Some(ticket),
             rows: Vec::new(),

@@ -18,7 +18,6 @@ use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::tombstone_count::TombstoneCount;
 use crate::replica::recovery::rebuild::RebuildJob;
-use crate::replica::rows::tombstone_index;
 use crate::replica::write::extensions::Unwritten;
 use crate::replica::{Due, VnodeWrite, Written, decode};
 use crate::time::Time;
@@ -63,7 +62,9 @@ impl NodeContext {
 
     /// How many keys have tombstones to garbage-collect.
     pub(crate) fn all_keys_with_tombstones(&self) -> usize {
-        tombstone_index::count(self.replica.storage()).unwrap_or(usize::MAX)
+        self.replica
+            .count_all_tombstone_keys()
+            .unwrap_or(usize::MAX)
     }
 
     /// Whether this node once had a value of this write, and has neither the value nor a tombstone
@@ -237,7 +238,7 @@ impl NodeContext {
         let is_reusable = |(at, keys)| {
             keys == KEYS_WITH_TOMBSTONES_MAX && self.now.since(at) < COUNT_TOMBSTONES_EVERY
         };
-        if self.replica.storage().is_slow() || self.counted_tombstones.is_some_and(is_reusable) {
+        if self.replica.has_slow_reads() || self.counted_tombstones.is_some_and(is_reusable) {
             return self.counted_tombstones.map_or(0, |(_, keys)| keys);
         }
         let mut count = TombstoneCount::new(self);
@@ -249,7 +250,7 @@ impl NodeContext {
     /// Begins to count the keys with tombstones, if the disk is slow and the last count is old.
     pub(crate) fn begin_to_count_tombstones(&mut self) {
         let is_old = |(at, _)| self.now.since(at) >= COUNT_TOMBSTONES_EVERY;
-        if self.replica.storage().is_slow()
+        if self.replica.has_slow_reads()
             && self.counted_tombstones.is_none_or(is_old)
             && !self.jobs.has(|job| matches!(job, Job::CountTombstones(_)))
         {

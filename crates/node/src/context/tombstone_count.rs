@@ -40,8 +40,7 @@ impl TombstoneCount {
         let Some((vnode, count)) = self.next_vnode() else {
             return Some(self.keys);
         };
-        let rows = tombstone_index::scan(cx.replica.storage(), vnode, None, count);
-        self.keys += rows.map_or(0, |rows| rows.len() as u64);
+        self.keys += cx.replica.count_tombstone_keys(vnode, count).unwrap_or(0) as u64;
         self.rest.pop();
         None
     }

@@ -50,7 +50,7 @@ impl Coordinator {
             }
             ShownValue::Crdt(value, expiry) => KeyContent::Crdt(TypedValue {
                 kind: target.policy.kind,
-                value: cx.replica.storage().count_as_read(value.encode()),
+                value: cx.replica.count_as_read(value.encode()),
                 context,
                 expires_ms: expiry.at_ms,
                 read_ms: expiry.partial_ms.or(expiry.at_ms).map(|_| now_ms),

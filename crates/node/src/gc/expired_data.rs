@@ -72,7 +72,7 @@ impl Worker for ExpiredData {
             return self.next_vnode(cx, None);
         };
         let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
-        if !self.prefetch.may_run(cx.replica.storage(), (), wanted) {
+        if !self.prefetch.may_run(&cx.replica, (), wanted) {
             return;
         }
         let buckets = &cx.buckets;

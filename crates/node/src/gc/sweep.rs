@@ -41,7 +41,7 @@ impl Worker for Sweeper {
             }
             wanted
         };
-        if !self.prefetch.may_run(replica.storage(), (), wanted) {
+        if !self.prefetch.may_run(replica, (), wanted) {
             self.next = Some(cx.now);
             return;
         }

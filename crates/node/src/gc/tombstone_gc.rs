@@ -213,7 +213,7 @@ impl TombstoneGc {
         }
         let from = pass.from.clone();
         let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
-        if !self.prefetch.may_run(cx.replica.storage(), vnode, wanted) {
+        if !self.prefetch.may_run(&cx.replica, vnode, wanted) {
             return;
         }
         let starts = primaries.iter();

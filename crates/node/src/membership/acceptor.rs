@@ -4,7 +4,6 @@
 //! recovers by adopting the promises of all other nodes (see `context::lifecycle`).
 
 use quorate_protocol::{Ballot, LayoutReply, Promise, ProposedLayout, Voter};
-use quorate_storage::Batch;
 
 use crate::cluster::layouts::follows;
 use crate::context::NodeContext;
@@ -12,7 +11,6 @@ use crate::levels::newest;
 use crate::membership::Membership;
 use crate::membership::paxos::ROUND_MAX;
 use crate::permissions::Permission;
-use crate::replica::rows::meta;
 
 fn voter(cx: &NodeContext) -> Voter {
     if cx.may(Permission::VoteOnLayouts) {
@@ -126,9 +124,7 @@ impl Membership {
 
     /// Writes a promise to disk. The proposer gets the reply only when the disk has it.
     fn keep_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
-        let mut batch = Batch::new();
-        meta::put_promise(&promise, &mut batch);
-        cx.replica.commit_synced(batch).map_err(|_| ())?;
+        cx.replica.store_layout_promise(&promise).map_err(|_| ())?;
         self.promised = Some(promise);
         Ok(())
     }

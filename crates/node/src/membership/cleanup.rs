@@ -5,11 +5,11 @@
 //! only after it has deleted the old data of the vnode. Otherwise the vnode's old vector clock
 //! would cover values that other nodes hold now, and this node would reject these values.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use quorate_protocol::VnodeId;
 use quorate_ring::ReplicaSetId;
-use quorate_storage::{Batch, StorageError};
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
@@ -17,21 +17,12 @@ use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::membership::Membership;
 use crate::replica::deletion::vnode_cleanup::CleanupJob;
-use crate::replica::rows::bulk_delete::IndexDeletion;
-use crate::replica::rows::{expiry_index, vnode_rows};
-use crate::replica::units::SEEK_UNITS;
 
 impl Membership {
-    /// All vnodes that may have rows on disk. This searches the disk only once after a start,
-    /// because that takes three seeks for each vnode. All vnodes that get rows later are in memory.
-    fn stored_vnodes(&mut self, cx: &NodeContext) -> Result<BTreeSet<VnodeId>, StorageError> {
-        let found = match self.found_on_disk.take() {
-            Some(found) => found,
-            None => vnode_rows::stored_vnodes(cx.replica.storage())?,
-        };
-        let mut all = self.found_on_disk.insert(found).clone();
-        all.extend(cx.replica.vnodes_with_new_rows());
-        Ok(all)
+    /// All vnodes that may have rows on disk. Complete once the first cleanup has started.
+    fn stored_vnodes(&self, cx: &NodeContext) -> BTreeSet<VnodeId> {
+        let found = self.found_on_disk.iter().flatten().copied();
+        found.chain(cx.replica.vnodes_with_new_rows()).collect()
     }
 
     /// Finds the vnodes that this node no longer holds, and starts to delete their data.
@@ -41,16 +32,20 @@ impl Membership {
             self.retry_cleanups = true;
             return;
         }
-        let stored = match self.stored_vnodes(cx) {
-            Ok(stored) => stored,
-            Err(error) => {
-                // If rows are corrupt, search again only after the next start.
-                self.retry_cleanups = error.is_transient();
-                return;
+        // The search takes three seeks per vnode, so it runs only once after a start. The replica
+        // tracks the vnodes that get rows later.
+        if self.found_on_disk.is_none() {
+            match cx.replica.find_stored_vnodes() {
+                Ok(found) => self.found_on_disk = Some(found),
+                Err(error) => {
+                    // If rows are corrupt, search again only after the next start.
+                    self.retry_cleanups = error.is_transient();
+                    return;
+                }
             }
-        };
+        }
         let mut expiries = Some(cx.replica.expiry_deletion());
-        for vnode in stored {
+        for vnode in self.stored_vnodes(cx) {
             // Keep the data if other nodes may not have it. This is so if no bucket uses the
             // replica set any more, so that its replicas are unknown, or if the live layouts have
             // no replica for the partition.
@@ -84,33 +79,16 @@ impl Membership {
     ) -> bool {
         let vnode = job.vnode;
         assert!(!cx.is_replica(vnode), "this node holds the vnode again");
-        let mut batch = Batch::new();
-        let units = units.max(SEEK_UNITS + 1);
-        let storage = cx.replica.storage();
-        let more = if job.records.position().is_some() {
-            // Records of other replica sets in the same partition stay.
-            let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
-            let points_max = cx.config.limits.range_delete_rows_min;
-            let deleted = job
-                .records
-                .slice(storage, units, points_max, is_of_vnode, &mut batch);
-            deleted.map(|_| true)
-        } else if let Some(index) = &mut job.expiries {
-            match self.delete_expiries(cx, index, &mut batch) {
-                Err(error) if error.is_transient() => Err(error),
-                // After corrupt rows, the sweep deletes the rest when their times have passed.
-                deleted => {
-                    job.expiries
-                        .take_if(|index| index.is_done() || deleted.is_err());
-                    Ok(true)
-                }
-            }
-        } else {
-            job.rows.slice(storage, units, &mut batch)
+        let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+        // Recomputed for each slice, because a vnode may come back during the expiry index scan.
+        let slice = {
+            let kept = LazyCell::new(|| &self.stored_vnodes(cx) - &self.cleanups);
+            let is_gone = |other: VnodeId| !kept.contains(&other) && !cx.is_replica(other);
+            job.next_slice(&cx.replica, &cx.config.limits, units, is_of_vnode, is_gone)
         };
         cx.replica.forget_vnode(vnode);
-        let more = match more {
-            Ok(more) => more,
+        let slice = match slice {
+            Ok(slice) => slice,
             Err(error) if error.is_transient() => {
                 cx.jobs.back_off(cx.now);
                 return true;
@@ -118,7 +96,8 @@ impl Membership {
             // The scan cannot get past the corrupt entry. It is tried again after the next start.
             Err(_) => return false,
         };
-        if cx.replica.commit(batch).is_err() {
+        let more = slice.has_more;
+        if cx.replica.apply_cleanup(slice).is_err() {
             return false;
         }
         if !more {
@@ -132,22 +111,5 @@ impl Membership {
             }
         }
         more
-    }
-
-    /// Deletes the next rows in the expiry index of all vnodes whose cleanup has begun or ended.
-    /// Each slice decides anew, because a vnode may come back during the scan.
-    fn delete_expiries(
-        &mut self,
-        cx: &NodeContext,
-        index: &mut IndexDeletion,
-        batch: &mut Batch,
-    ) -> Result<(), StorageError> {
-        let kept = &self.stored_vnodes(cx)? - &self.cleanups;
-        let is_gone = |row: &[u8], set: &[u8]| {
-            let vnode = expiry_index::key_of(row, set).map(|at| at.vnode);
-            vnode.is_some_and(|vnode| !kept.contains(&vnode) && !cx.is_replica(vnode))
-        };
-        index.slice(cx.replica.storage(), &cx.config.limits, is_gone, batch)?;
-        Ok(())
     }
 }

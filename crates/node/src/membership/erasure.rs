@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::{Coverage, ErasureStage};
 use quorate_ring::{NodeId, ReplicaSet, ReplicaSetId};
-use quorate_storage::{Batch, CommitSeq, StorageError};
+use quorate_storage::{CommitSeq, StorageError};
 
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::has_copies_in;
 use crate::context::NodeContext;
 use crate::membership::Membership;
-use crate::replica::rows::meta;
+use crate::replica::metadata::ErasureChange;
 
 /// The stage of a set with a marker.
 #[derive(Clone, Copy, Debug)]
@@ -46,16 +46,22 @@ impl Membership {
         if cx.layouts.newest().altered_sets().is_empty() {
             return Ok(());
         }
-        let sets = meta::erasures(cx.replica.storage())?.into_iter();
+        let sets = cx.replica.pending_erasures()?.into_iter();
         self.erasures = sets.map(|set| (set, Erasure::Cleanup)).collect();
         Ok(())
     }
 
-    /// Adds and deletes markers. `batch` stores `next`, which replaces the latest layouts.
-    pub(super) fn mark_erasures(&mut self, cx: &NodeContext, next: &Layouts, batch: &mut Batch) {
+    /// Starts and cancels erasures for `next`, which replaces the latest layouts. Returns the
+    /// marker changes to store with it.
+    pub(super) fn update_erasures(
+        &mut self,
+        cx: &NodeContext,
+        next: &Layouts,
+    ) -> Vec<ErasureChange> {
         let me = cx.config.me;
+        let mut changes = Vec::new();
         if next.node(me).is_none() {
-            return;
+            return changes;
         }
         for id in next.newest().altered_sets().keys() {
             let Some(set) = cx.buckets.placement(*id).map(|p| p.replica_set()) else {
@@ -63,13 +69,14 @@ impl Membership {
             };
             if stores_on(next, set, me) {
                 if self.erasures.remove(id).is_some() {
-                    meta::delete_erasure(*id, batch);
+                    changes.push(ErasureChange::Cancel(*id));
                 }
             } else if stores_on(self.latest_layouts(cx), set, me) {
                 self.erasures.insert(*id, Erasure::Cleanup);
-                meta::put_erasure(*id, batch);
+                changes.push(ErasureChange::Start(*id));
             }
         }
+        changes
     }
 
     /// Moves each erasure on to its next stage, if it can. Call this about once a second.
@@ -85,19 +92,16 @@ impl Membership {
             }
             if matches!(stage, Erasure::Handoff)
                 && !has_misplaced_hints
-                && let Ok(seq) = cx.replica.commit_synced(Batch::new())
+                && let Ok(seq) = cx.replica.force_sync()
             {
                 stage = Erasure::Compaction(seq);
             }
             self.erasures.insert(set, stage);
             if let Erasure::Compaction(seq) = stage
-                && cx.replica.storage().erase_deleted(seq)
+                && cx.replica.erase_deleted(seq)
+                && cx.replica.finish_erasure(set).is_ok()
             {
-                let mut batch = Batch::new();
-                meta::delete_erasure(set, &mut batch);
-                if cx.replica.commit(batch).is_ok() {
-                    self.erasures.remove(&set);
-                }
+                self.erasures.remove(&set);
             }
         }
     }

@@ -55,7 +55,7 @@ use quorate_protocol::{
     Answer, BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, VnodeId,
 };
 use quorate_ring::{Layout, NodeId, ReplicaSetId};
-use quorate_storage::{Batch, CommitSeq};
+use quorate_storage::CommitSeq;
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
@@ -64,7 +64,6 @@ use crate::membership::erasure::Erasure;
 use crate::membership::next_layout::ComputedLayout;
 use crate::membership::paxos::Proposer;
 use crate::permissions::Permission;
-use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
 
 /// What this node stores and does for layout changes. See the [module](self).
@@ -280,10 +279,8 @@ impl Membership {
             return;
         }
         cx.mark_gained_vnodes(&merged);
-        let mut batch = Batch::new();
-        meta::put_layouts(merged.known(), &mut batch);
-        self.mark_erasures(cx, &merged, &mut batch);
-        if let Ok(seq) = cx.replica.commit_layouts(batch, retires) {
+        let erasures = self.update_erasures(cx, &merged);
+        if let Ok(seq) = cx.replica.store_layouts(merged.known(), &erasures, retires) {
             self.awaiting_disk = Some((seq, merged));
         }
     }

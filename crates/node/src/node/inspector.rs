@@ -1,6 +1,6 @@
 //! The state of a node that only tests and the simulator's checks read.
 
-use std::ops::{ControlFlow, Deref};
+use std::ops::Deref;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
@@ -14,7 +14,6 @@ use crate::context::scheduler::Worker as _;
 use crate::node::Node;
 use crate::permissions::Permission;
 use crate::replica::merkle::sums::is_own_bucket;
-use crate::replica::rows::leaves::{self, Leaf};
 
 /// A read-only view of a [`Node`], for tests and the simulator. A driver needs none of its methods.
 /// Some of them read the disk without a prefetch.
@@ -175,13 +174,8 @@ impl Inspector<'_> {
     pub fn keys_stored(&self) -> Option<u64> {
         let mut keys = 0;
         for vnode in self.cx.own_vnodes() {
-            let count = |row: &[u8], _: &[u8]| {
-                let bucket = Leaf::parse(row).map(|leaf| leaf.at.bucket);
-                keys += bucket.map_or(0, |bucket| u64::from(!is_own_bucket(bucket)));
-                ControlFlow::Continue(())
-            };
-            let storage = self.cx.replica.storage();
-            leaves::visit(storage, &leaves::of_vnode(vnode), count).ok()?;
+            let is_counted = |bucket| !is_own_bucket(bucket);
+            keys += self.cx.replica.count_stored_keys(vnode, is_counted).ok()?;
         }
         Some(keys)
     }

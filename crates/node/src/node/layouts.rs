@@ -12,7 +12,6 @@ use quorate_protocol::{
     ReplicaRequest, Request, RequestId,
 };
 use quorate_ring::NodeId;
-use quorate_storage::Batch;
 use rand::RngCore;
 
 use crate::api::{Event, Input};
@@ -22,7 +21,6 @@ use crate::coordinator::RequestKind;
 use crate::levels::newest;
 use crate::membership::next_layout::{ComputedLayout, LayoutJob};
 use crate::node::Node;
-use crate::replica::rows::meta;
 
 impl Node {
     /// Whether the driver may send this message to a process that knows the levels up to `level`.
@@ -142,10 +140,8 @@ impl Node {
             if before.change().is_some() {
                 self.cx.emit(Event::LayoutOvertaken);
             }
-            let mut batch = Batch::new();
-            meta::delete_promise(&mut batch);
-            self.cx.record_history(&before, &mut batch);
-            let _ = self.cx.replica.commit(batch);
+            let history = self.cx.history_update(&before);
+            let _ = self.cx.replica.record_chosen_layouts(&history);
             self.membership.forget_promise();
         }
         self.coordinator.forget_description();

@@ -59,8 +59,7 @@ use crate::node::set_sizes::SetSizes;
 use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
-use crate::replica::Replica;
-use crate::replica::rows::meta;
+use crate::replica::loader::ReplicaLoader;
 use crate::schema::Schema;
 use crate::time::Time;
 
@@ -106,27 +105,25 @@ impl Node {
     pub fn new(
         config: Config,
         layout: Layout,
-        mut storage: Box<dyn Storage>,
+        storage: Box<dyn Storage>,
         seed: [u8; 32],
     ) -> Result<Self, String> {
-        let layouts = crate::cluster::layouts::load(meta::layouts(&*storage)?, layout, config.me)?;
+        let mut loader = ReplicaLoader::new(storage);
+        let layouts = crate::cluster::layouts::load(loader.layouts()?, layout, config.me)?;
         let level = levels::find(config.levels, layouts.newest().level())?;
-        storage.mark_level(level).map_err(|e| e.to_string())?;
-        let buckets = Buckets::load(&config, &layouts, meta::buckets(&*storage)?)?;
-        let promised = meta::promise(&*storage)?;
+        loader.mark_level(level).map_err(|e| e.to_string())?;
+        let buckets = Buckets::load(&config, &layouts, loader.buckets()?)?;
+        let promised = loader.layout_promise()?;
         let mut rng = ChaCha12Rng::from_seed(seed);
         // Request ids begin at a random number. So a late answer to a request from before a restart
         // matches no request of this run.
         let next_id = rng.next_u64() >> 1;
-        let lifecycle = Lifecycle::load(&*storage, next_id).map_err(|e| e.to_string())?;
+        let lifecycle = Lifecycle::new(loader.lifecycle().map_err(|e| e.to_string())?, next_id);
         let mut replica_seed = [0; 32];
         rng.fill_bytes(&mut replica_seed);
-        let replica = Replica::new(
-            storage,
-            ChaCha12Rng::from_seed(replica_seed),
-            &config.limits,
-        )
-        .map_err(|e| e.to_string())?;
+        let replica = loader
+            .load(ChaCha12Rng::from_seed(replica_seed), &config.limits)
+            .map_err(|e| e.to_string())?;
         let hedging = Hedging::new(&config.limits);
         let cx = NodeContext::new(config, layouts, buckets, lifecycle, replica, next_id, rng);
         let mut node = Node {
@@ -298,7 +295,7 @@ impl Node {
                         .values()
                         .any(|peer| peer.up && peer.full.is_some());
                 self.cx.scheduler.set_short_of_room(is_short);
-                self.cx.replica.storage().free_space(DiskSpace {
+                self.cx.replica.reclaim_space(DiskSpace {
                     free_bytes: host_stats.disk_free_bytes.unwrap_or(u64::MAX),
                     is_nearly_full: full.is_some(),
                 });

@@ -7,26 +7,20 @@
 //! The status must not wait for a slow disk. There, the scrubbed vnodes are the sample.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_protocol::{SetStatus, VnodeId};
 use quorate_ring::ReplicaSetId;
-use quorate_storage::Storage;
 
 use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::node::Node;
 use crate::permissions::VnodeState;
-use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::rows::records;
-use crate::replica::units::{SEEK_UNITS, cost};
+use crate::replica::read::bulk::RecordSample;
 use crate::time::Time;
 
 /// The cost of all samples of one status: about 110 small records, or 4 MiB.
 const STATUS_UNITS: usize = 1024;
-/// A sample has at most this many records of one vnode, because groups of keys make vnodes differ.
-const RECORDS_PER_VNODE: usize = 16;
 /// A sample is replaced after this time, or when the number of keys has changed by an eighth.
 const SAMPLE_VALID_FOR: Duration = Duration::from_secs(10);
 
@@ -87,13 +81,13 @@ impl SetSizes {
             keys.count > 0 && !sample.is_valid(cx.now, keys.count)
         }));
         outdated.sort_by_key(|(set, _)| self.0[*set].taken_at);
-        let (storage, mut left) = (cx.replica.storage(), STATUS_UNITS);
+        let mut left = STATUS_UNITS;
         let units = STATUS_UNITS / outdated.len().max(1);
         for (set, keys) in outdated {
-            let records = if storage.is_slow() {
-                Records::scrubbed(cx, &keys.vnodes)
+            let records = if cx.replica.has_slow_reads() {
+                scrubbed_records(cx, &keys.vnodes)
             } else if left > 0 {
-                Records::read(storage, &keys.vnodes, units)
+                cx.replica.sample_records(&keys.vnodes, units)
             } else {
                 break;
             };
@@ -118,54 +112,14 @@ impl SetSizes {
     }
 }
 
-/// The records of a sample.
-#[derive(Default)]
-struct Records {
-    count: u64,
-    bytes: u64,
-    /// The cost of reading them.
-    units: usize,
-}
-
-impl Records {
-    /// The records that the latest scrubs of these vnodes have found.
-    fn scrubbed(cx: &NodeContext, vnodes: &[VnodeId]) -> Self {
-        let mut found = Records::default();
-        for size in vnodes.iter().filter_map(|id| cx.replica.scrubbed_size(*id)) {
-            found.count += size.records;
-            found.bytes += size.bytes;
-        }
-        found
+/// The records that the latest scrubs of these vnodes have found.
+fn scrubbed_records(cx: &NodeContext, vnodes: &[VnodeId]) -> RecordSample {
+    let mut found = RecordSample::default();
+    for size in vnodes.iter().filter_map(|id| cx.replica.scrubbed_size(*id)) {
+        found.count += size.records;
+        found.bytes += size.bytes;
     }
-
-    /// Reads the records of the first leaves of these vnodes, for about `units` units. Skips what
-    /// cannot be read.
-    fn read(storage: &dyn Storage, vnodes: &[VnodeId], units: usize) -> Self {
-        let mut read = Records::default();
-        for vnode in vnodes {
-            let mut rows = Vec::new();
-            let _ = leaves::visit(storage, &leaves::of_vnode(*vnode), |row, _| {
-                rows.push(row.to_vec());
-                if rows.len() < RECORDS_PER_VNODE {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            });
-            for leaf in rows.iter().filter_map(|row| Leaf::parse(row)) {
-                read.units += SEEK_UNITS;
-                if let Ok(record) = records::get_encoded(storage, leaf.at) {
-                    read.count += 1;
-                    read.bytes += (leaf.at.key.len() + record.len()) as u64;
-                    read.units += cost(&record);
-                }
-                if read.units >= units {
-                    return read;
-                }
-            }
-        }
-        read
-    }
+    found
 }
 
 impl Node {

@@ -44,7 +44,7 @@ impl Node {
         let wanted = || self.wanted_by_job(&mut queued.job);
         if !queued
             .prefetch
-            .may_run_for(priority, self.cx.replica.storage(), (), wanted)
+            .may_run_for(priority, &self.cx.replica, (), wanted)
         {
             // It has not had its turn yet.
             return self.cx.jobs.queue.push_front(queued);
@@ -56,7 +56,7 @@ impl Node {
                 Job::Stream(_) | Job::Reconcile(..) | Job::Merge(..)
             );
         // A slice that has waited for the disk uses all its prefetched rows.
-        if copies && self.cx.scheduler.is_busy(now) && !self.cx.replica.storage().is_slow() {
+        if copies && self.cx.scheduler.is_busy(now) && !self.cx.replica.has_slow_reads() {
             units = units.min(BUSY_COPY_UNITS);
         }
         let reply = match &mut queued.job {
@@ -147,8 +147,8 @@ impl Node {
     /// Deletes some data of a dropped bucket. Returns whether there is more to do.
     fn purge_slice(&mut self, job: &mut BucketPurgeJob) -> bool {
         let (sets, cx) = (self.replica_sets(), &mut self.cx);
-        let mut slice = match job.slice(&mut cx.replica, &sets, &cx.config.limits) {
-            Ok(slice) => slice,
+        let progress = match job.slice(&mut cx.replica, &sets, &cx.config.limits) {
+            Ok(progress) => progress,
             Err(error) if error.is_transient() => {
                 cx.jobs.back_off(cx.now);
                 return true;
@@ -156,14 +156,13 @@ impl Node {
             // The purge is tried again after the next start.
             Err(_) => return false,
         };
-        if slice.is_last {
+        if progress.is_finished {
             cx.emit(Event::BucketPurged);
         }
-        for (row, bytes) in &slice.hints {
+        for _ in 0..progress.hints_dropped {
             cx.emit(Event::HintDropped);
-            cx.replica.put_hint_deletion(row, *bytes, &mut slice.batch);
         }
-        cx.replica.commit(slice.batch).is_ok() && !slice.is_last
+        progress.is_committed && !progress.is_finished
     }
 
     /// All replica sets that this node knows.
@@ -179,7 +178,7 @@ impl Node {
             self.cx.replica.cancel_rebuild(vnode);
             return false;
         }
-        match job.read(self.cx.replica.storage(), units) {
+        match job.read(&self.cx.replica, units) {
             Ok(true) => return true,
             Ok(false) => {}
             Err(error) => return self.cx.rebuild_later(&error),

@@ -156,7 +156,7 @@ impl Node {
     /// The storage of this node, for the driver's statistics and for tests.
     #[must_use]
     pub fn storage(&self) -> &dyn Storage {
-        self.cx.replica.storage()
+        self.cx.replica.storage_for_driver()
     }
 
     /// Returns the storage, so that the driver can close it. The last commits store the sums of

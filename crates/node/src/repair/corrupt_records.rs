@@ -22,7 +22,6 @@ use quorate_protocol::{
     ReplicaRequest, VnodeId,
 };
 use quorate_ring::NodeId;
-use quorate_storage::Batch;
 
 use crate::api::Event;
 use crate::context::NodeContext;
@@ -125,7 +124,7 @@ impl Worker for RecordRepairs {
         for at in corrupt_keys {
             let (vnode, bucket, _) = &at;
             if cx.buckets.is_over(*bucket, vnode.set) {
-                self.forget_corrupt_key(cx, &at);
+                cx.replica.forget_corrupt_key(&at);
                 continue;
             }
             if !cx.is_replica(*vnode) || cx.buckets.is_unknown_generation(*bucket) {
@@ -140,21 +139,6 @@ impl Worker for RecordRepairs {
 }
 
 impl RecordRepairs {
-    /// Cleans up after a corrupt key whose bucket was dropped. The purge of the bucket finds only
-    /// records that exist. So if the record is lost, the entries that belong to it are deleted
-    /// here.
-    fn forget_corrupt_key(&mut self, cx: &mut NodeContext, at: &KeyAt) {
-        let (vnode, bucket, key) = at;
-        let (mut batch, gone) = (Batch::new(), Record::new());
-        let removed = cx
-            .replica
-            .rewrite_record(*vnode, *bucket, key, &gone, &gone, &mut batch);
-        if removed.is_ok() {
-            cx.replica.unmark_corrupt(*vnode, *bucket, key, &mut batch);
-            let _ = cx.replica.commit(batch);
-        }
-    }
-
     fn other_replicas_up(&self, cx: &NodeContext, vnode: VnodeId) -> BTreeSet<NodeId> {
         let others = cx.primaries(vnode).into_iter();
         let others = others.filter(|n| *n != cx.config.me && cx.is_up(*n));

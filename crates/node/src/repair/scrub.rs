@@ -12,7 +12,6 @@
 //! Then it reads the records once more, and writes the leaves that are missing there. Without its
 //! leaf, a value that only this replica has would never reach the others.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,7 +28,7 @@ use crate::context::scheduler::Worker;
 use crate::replica::KeyAt;
 use crate::replica::merkle::sizes::PartitionSize;
 use crate::replica::merkle::sums::LeafChange;
-use crate::replica::rows::disk_order::{RecordPage, read_page};
+use crate::replica::rows::disk_order::RecordPage;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::Shape;
 use crate::replica::rows::{KeyRef, prefetch};
@@ -286,17 +285,9 @@ impl Pass {
         };
         let bounds = leaves::in_range(vnode, range).resumed_at(from.as_deref());
         let mut units = cx.config.limits.slice_units.max(1);
-        let (mut rows, rows_max) = (Vec::new(), units.div_ceil(SEEK_UNITS));
-        let visited = leaves::visit(cx.replica.storage(), &bounds, |row, _| {
-            rows.push(Bytes::copy_from_slice(row));
-            if rows.len() < rows_max {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        });
+        let page = cx.replica.leaf_page(&bounds, units.div_ceil(SEEK_UNITS));
         let mut bytes = 0;
-        for row in &rows {
+        for row in &page.rows {
             let Ok(cost) = check_leaf(cx, vnode, row) else {
                 return Sliced::Blocked;
             };
@@ -307,9 +298,9 @@ impl Pass {
                 return Sliced::Read(bytes);
             }
         }
-        match visited {
-            Err(error) if error.is_transient() => return Sliced::Blocked,
-            Err(error) if cx.replica.repair_leaf(vnode, &error) => {}
+        match page.error {
+            Some(error) if error.is_transient() => return Sliced::Blocked,
+            Some(error) if cx.replica.repair_leaf(vnode, &error) => {}
             _ => {
                 ranges.pop();
                 *from = None;
@@ -363,14 +354,9 @@ impl Pass {
 fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage> {
     let units = cx.config.limits.slice_units / RECORD_FACTOR;
     let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
-    read_page(
-        cx.replica.storage(),
-        vnode.partition,
-        from,
-        units,
-        is_wanted,
-    )
-    .ok()
+    cx.replica
+        .record_page(vnode.partition, from, units, is_wanted)
+        .ok()
 }
 
 /// Compares the leaf in this row with its record. Returns the cost in units.

@@ -185,7 +185,7 @@ impl<W> CommitTracker<W> {
 /// Commits.
 impl<W> Replica<W> {
     /// Commits data that belongs to no vnode.
-    pub(crate) fn commit(&mut self, batch: Batch) -> Result<(), Refusal> {
+    pub(super) fn commit(&mut self, batch: Batch) -> Result<(), Refusal> {
         self.check_disk()?;
         self.commit_unchecked(batch, DurabilityLevel::Written);
         Ok(())
@@ -193,18 +193,13 @@ impl<W> Replica<W> {
 
     /// Commits data that belongs to no vnode, and has it synced. Returns the sequence number of the
     /// commit.
-    pub(crate) fn commit_synced(&mut self, batch: Batch) -> Result<CommitSeq, Refusal> {
+    pub(super) fn commit_synced(&mut self, batch: Batch) -> Result<CommitSeq, Refusal> {
         self.check_disk()?;
         Ok(self.commit_unchecked(batch, DurabilityLevel::Synced))
     }
 
-    /// Like [`Replica::commit_synced`], even if the disk has failed.
-    pub(crate) fn commit_synced_unchecked(&mut self, batch: Batch) -> CommitSeq {
-        self.commit_unchecked(batch, DurabilityLevel::Synced)
-    }
-
     /// Commits a change to the data of this replica, and gives the commit its number (rule R2).
-    pub(crate) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
+    pub(super) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
         self.rollback.number_commit(&mut batch);
         let seq = self.commit_unchecked(batch, level);
         self.rollback.committed(seq);
@@ -229,6 +224,12 @@ impl<W> Replica<W> {
         self.check_disk()?;
         self.request_sync();
         Ok(self.last_due(DurabilityLevel::Synced))
+    }
+
+    /// Requests a sync even if everything is synced already. Returns a commit that follows all
+    /// earlier ones.
+    pub(crate) fn force_sync(&mut self) -> Result<CommitSeq, Refusal> {
+        self.commit_synced(Batch::new())
     }
 
     /// Requests a sync if something is committed and not synced.
@@ -308,7 +309,7 @@ impl<W> Replica<W> {
 
     /// Notes that the last commit has changed a row. Reads of the row wait until that commit is
     /// written.
-    pub(crate) fn note_unwritten(&mut self, row: Bytes) {
+    pub(super) fn note_unwritten(&mut self, row: Bytes) {
         let last = self.commits.last;
         self.commits.unwritten.insert(row.clone(), last);
         push(&mut self.commits.rows, last, row);

@@ -194,7 +194,7 @@ impl<W> Replica<W> {
     }
 
     /// Adds the deletion of a hint to `batch`. `record` is the size of the hint's record in bytes.
-    pub(crate) fn put_hint_deletion(&mut self, row: &Bytes, record: usize, batch: &mut Batch) {
+    pub(super) fn put_hint_deletion(&mut self, row: &Bytes, record: usize, batch: &mut Batch) {
         hints::delete(row.clone(), batch);
         let Some(HintKey { target, vnode, .. }) = HintKey::parse(row) else {
             return;

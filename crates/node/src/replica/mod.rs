@@ -5,6 +5,8 @@
 //! What a node can do with its own data alone belongs here. A replica sends no messages, and knows
 //! neither the layouts nor the bucket table. Its callers check whether a request is for this node.
 //!
+//! *Invariant:* only this folder reads storage, builds batches and commits them.
+//!
 //! `docs/architecture.md` has a table of the folders. A job that works on many records runs in time
 //! slices.
 
@@ -12,8 +14,11 @@ pub(crate) mod acceptor;
 pub(crate) mod deletion;
 pub(crate) mod dots;
 pub(crate) mod durability;
+mod engine;
 mod hints;
+pub(crate) mod loader;
 pub(crate) mod merkle;
+pub(crate) mod metadata;
 pub(crate) mod notifications;
 pub(crate) mod prefetch;
 pub(crate) mod read;
@@ -30,7 +35,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
 use quorate_protocol::{BucketId, Refusal, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, CommitEvent, CommitSeq, Level, Storage, StorageError};
+use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
@@ -117,7 +122,7 @@ impl<W> Replica<W> {
     ///
     /// # Errors
     /// If the store's metadata cannot be read.
-    pub(crate) fn new(
+    fn new(
         storage: Box<dyn Storage>,
         mut rng: ChaCha12Rng,
         limits: &Limits,
@@ -163,18 +168,8 @@ impl<W> Replica<W> {
         Ok(replica)
     }
 
-    /// Gives the disk everything that was committed since the last call.
-    pub(crate) fn submit(&mut self) -> Option<CommitEvent> {
-        self.storage.submit()
-    }
-
-    pub(crate) fn storage(&self) -> &dyn Storage {
+    fn storage(&self) -> &dyn Storage {
         &*self.storage
-    }
-
-    /// Returns the storage, so that the driver can close it.
-    pub(crate) fn into_storage(self) -> Box<dyn Storage> {
-        self.storage
     }
 
     /// The time of day at the current input.
@@ -184,11 +179,6 @@ impl<W> Replica<W> {
 
     pub(crate) fn set_wall_clock(&mut self, wall_clock: WallClock) {
         self.wall_clock = wall_clock;
-    }
-
-    /// See [`Storage::mark_level`].
-    pub(crate) fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {
-        self.storage.mark_level(level)
     }
 
     /// The clock of a vnode. It is read from disk if the vnode was not used since the start.

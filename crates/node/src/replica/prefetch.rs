@@ -1,7 +1,22 @@
 //! Prefetches rows, so that the event loop does not block on a slow disk. `rows::prefetch` computes
 //! which rows each kind of work needs.
 
-use quorate_storage::{Priority, Storage, Ticket, Wanted};
+use quorate_storage::{Priority, Ticket, Wanted};
+
+use crate::replica::Replica;
+
+impl<W> Replica<W> {
+    /// Whether cache misses are currently slow enough that reads should be prefetched.
+    pub(crate) fn has_slow_reads(&self) -> bool {
+        self.storage.is_slow()
+    }
+
+    /// Starts loading rows into the cache. Returns `None` if they are all cached already.
+    #[must_use = "dropping the ticket cancels the reads"]
+    pub(crate) fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+        self.storage.prefetch(wanted, priority)
+    }
+}
 
 /// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
 /// steps apart, if another one may be the next by then.
@@ -28,20 +43,20 @@ impl<K: PartialEq> Prefetch<K> {
     /// Whether a step of background work may run now. If not, this begins to prefetch its rows. Ask
     /// again after [`Input::Prefetched`](crate::Input::Prefetched). `wanted` is called only if the
     /// disk is slow.
-    pub(crate) fn may_run(
+    pub(crate) fn may_run<W>(
         &mut self,
-        storage: &dyn Storage,
+        replica: &Replica<W>,
         step: K,
         wanted: impl FnOnce() -> Vec<Wanted>,
     ) -> bool {
-        self.may_run_for(Priority::Background, storage, step, wanted)
+        self.may_run_for(Priority::Background, replica, step, wanted)
     }
 
     /// Like [`Prefetch::may_run`], with this priority.
-    pub(crate) fn may_run_for(
+    pub(crate) fn may_run_for<W>(
         &mut self,
         priority: Priority,
-        storage: &dyn Storage,
+        replica: &Replica<W>,
         step: K,
         wanted: impl FnOnce() -> Vec<Wanted>,
     ) -> bool {
@@ -53,11 +68,11 @@ impl<K: PartialEq> Prefetch<K> {
             .0
             .take()
             .is_some_and(|(prefetched, _)| prefetched == step)
-            || !storage.is_slow()
+            || !replica.has_slow_reads()
         {
             return true;
         }
-        let ticket = storage.prefetch(wanted(), priority);
+        let ticket = replica.prefetch(wanted(), priority);
         self.0 = ticket.map(|ticket| (step, ticket));
         self.0.is_none()
     }

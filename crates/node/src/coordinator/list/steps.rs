@@ -359,7 +359,7 @@ impl Coordinator {
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
             if job.may_begin_at_once()
-                && !cx.replica.storage().is_slow()
+                && !cx.replica.has_slow_reads()
                 && let Some(reply) = job.slice(&mut cx.replica, units)
             {
                 cx.reply_when_written(waiter, reply);

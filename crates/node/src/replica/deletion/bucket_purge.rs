@@ -47,13 +47,13 @@ pub(crate) struct BucketPurgeJob {
     corruption: Option<StorageError>,
 }
 
-/// What one slice deletes.
-#[derive(Debug, Default)]
-pub(crate) struct Slice {
-    pub(crate) batch: Batch,
-    /// For each hint: its row, and the size of its record in bytes.
-    pub(crate) hints: Vec<(Bytes, usize)>,
-    pub(crate) is_last: bool,
+/// The result of one time slice of a purge.
+#[derive(Debug)]
+pub(crate) struct PurgeProgress {
+    pub(crate) hints_dropped: usize,
+    pub(crate) is_finished: bool,
+    /// False if the disk has failed.
+    pub(crate) is_committed: bool,
 }
 
 impl BucketPurgeJob {
@@ -99,7 +99,7 @@ impl BucketPurgeJob {
             .wanted(with_tombstones, with_leaves.collect(), units)
     }
 
-    /// What to delete next. The sums of the Merkle trees assume that the caller commits it at once.
+    /// Deletes the next rows, and commits the deletes.
     ///
     /// # Errors
     /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
@@ -108,20 +108,30 @@ impl BucketPurgeJob {
         replica: &mut Replica<W>,
         sets: &[ReplicaSetId],
         limits: &Limits,
-    ) -> Result<Slice, StorageError> {
-        let mut slice = Slice::default();
+    ) -> Result<PurgeProgress, StorageError> {
+        let mut batch = Batch::new();
+        let mut hints = Vec::new();
+        let mut is_finished = false;
         if !self.partitions.is_empty() {
-            self.delete_records(replica, sets, limits, &mut slice.batch)?;
+            self.delete_records(replica, sets, limits, &mut batch)?;
         } else if !self.indexes.is_empty() {
-            self.scan_index(replica, limits, &mut slice.batch)?;
-        } else if !self.find_hints(replica.storage(), limits.slice_units, &mut slice.hints)? {
+            self.scan_index(replica, limits, &mut batch)?;
+        } else if !self.find_hints(replica.storage(), limits.slice_units, &mut hints)? {
             // After corruption, the row of the purge stays for the next start.
             self.corruption.take().map_or(Ok(()), Err)?;
             replica.undated.retain(|id, _| !self.dropped.contains(id));
-            meta::delete_bucket_purge(self.dropped.end, &mut slice.batch);
-            slice.is_last = true;
+            meta::delete_bucket_purge(self.dropped.end, &mut batch);
+            is_finished = true;
         }
-        Ok(slice)
+        for (row, record_bytes) in &hints {
+            replica.put_hint_deletion(row, *record_bytes, &mut batch);
+        }
+        let is_committed = replica.commit(batch).is_ok();
+        Ok(PurgeProgress {
+            hints_dropped: hints.len(),
+            is_finished,
+            is_committed,
+        })
     }
 
     fn delete_records<W>(

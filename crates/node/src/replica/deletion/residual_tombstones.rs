@@ -146,7 +146,7 @@ impl<W> Replica<W> {
     }
 
     /// Stores the unseen `rest` of tombstones that are being purged.
-    pub(crate) fn keep_residual_tombstones(
+    pub(in crate::replica) fn keep_residual_tombstones(
         &mut self,
         at: KeyRef<'_>,
         rest: &DotSet,

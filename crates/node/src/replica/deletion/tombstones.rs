@@ -249,6 +249,20 @@ impl<W> Replica<W> {
         &self.vnodes_with_tombstones
     }
 
+    /// Counts the keys with tombstones in a vnode, up to `limit`.
+    pub(crate) fn count_tombstone_keys(
+        &self,
+        vnode: VnodeId,
+        limit: usize,
+    ) -> Result<usize, StorageError> {
+        Ok(tombstone_index::scan(self.storage(), vnode, None, limit)?.len())
+    }
+
+    /// Counts the keys with tombstones in all vnodes. This scans the whole tombstone index.
+    pub(crate) fn count_all_tombstone_keys(&self) -> Result<usize, StorageError> {
+        tombstone_index::count(self.storage())
+    }
+
     /// The next keys for the garbage collection, see [`Replica::marked_tombstones_of`]. `None` if
     /// the vnode has nothing to collect. It then leaves [`Replica::vnodes_with_tombstones`].
     pub(crate) fn next_to_collect(

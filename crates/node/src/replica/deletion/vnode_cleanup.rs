@@ -1,22 +1,34 @@
 //! Deletes the data of a vnode that has moved away, in time slices. `membership::cleanup` decides
 //! which vnodes to delete.
 
-use quorate_protocol::VnodeId;
-use quorate_storage::Wanted;
+use std::collections::BTreeSet;
 
+use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_storage::{Batch, StorageError, Wanted};
+
+use crate::config::Limits;
+use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::{IndexDeletion, RecordDeletion};
-use crate::replica::rows::prefetch;
-use crate::replica::rows::vnode_rows::VnodeDeletion;
+use crate::replica::rows::vnode_rows::{self, VnodeDeletion};
+use crate::replica::rows::{expiry_index, prefetch};
+use crate::replica::units::SEEK_UNITS;
 
 /// The data of one vnode that is to be deleted.
 #[derive(Debug)]
 pub(crate) struct CleanupJob {
     pub(crate) vnode: VnodeId,
-    pub(crate) records: RecordDeletion,
+    records: RecordDeletion,
     /// The scan of the expiry index. Of the jobs that begin together, one scans it for all.
-    pub(crate) expiries: Option<IndexDeletion>,
+    expiries: Option<IndexDeletion>,
     /// The other rows of the vnode.
-    pub(crate) rows: VnodeDeletion,
+    rows: VnodeDeletion,
+}
+
+/// The deletes of one time slice, for [`Replica::apply_cleanup`].
+#[derive(Debug)]
+pub(crate) struct CleanupSlice {
+    batch: Batch,
+    pub(crate) has_more: bool,
 }
 
 impl CleanupJob {
@@ -38,5 +50,58 @@ impl CleanupJob {
             expiries,
             rows: VnodeDeletion::new(vnode),
         }
+    }
+
+    /// Collects the next deletes, for about `units` units. `is_of_vnode` selects the buckets whose
+    /// records to delete, because other replica sets share the partition. `is_gone` selects the
+    /// vnodes whose expiry index rows to delete.
+    ///
+    /// # Errors
+    /// If a read fails, or corrupt data cannot be skipped.
+    pub(crate) fn next_slice<W>(
+        &mut self,
+        replica: &Replica<W>,
+        limits: &Limits,
+        units: usize,
+        is_of_vnode: impl Fn(BucketId) -> bool,
+        is_gone: impl Fn(VnodeId) -> bool,
+    ) -> Result<CleanupSlice, StorageError> {
+        let storage = replica.storage();
+        let units = units.max(SEEK_UNITS + 1);
+        let mut batch = Batch::new();
+        let mut has_more = true;
+        if self.records.position().is_some() {
+            let points_max = limits.range_delete_rows_min;
+            self.records
+                .slice(storage, units, points_max, is_of_vnode, &mut batch)?;
+        } else if let Some(index) = &mut self.expiries {
+            let is_obsolete = |row: &[u8], set: &[u8]| {
+                expiry_index::key_of(row, set).is_some_and(|at| is_gone(at.vnode))
+            };
+            let is_done = match index.slice(storage, limits, is_obsolete, &mut batch) {
+                Ok(_) => index.is_done(),
+                Err(error) if error.is_transient() => return Err(error),
+                // After corruption, the sweep deletes the remaining rows when they expire.
+                Err(_) => true,
+            };
+            if is_done {
+                self.expiries = None;
+            }
+        } else {
+            has_more = self.rows.slice(storage, units, &mut batch)?;
+        }
+        Ok(CleanupSlice { batch, has_more })
+    }
+}
+
+impl<W> Replica<W> {
+    /// Searches the disk for vnodes that have rows.
+    pub(crate) fn find_stored_vnodes(&self) -> Result<BTreeSet<VnodeId>, StorageError> {
+        vnode_rows::stored_vnodes(self.storage())
+    }
+
+    /// Commits the deletes of a cleanup slice. Fails if the disk has failed.
+    pub(crate) fn apply_cleanup(&mut self, slice: CleanupSlice) -> Result<(), Refusal> {
+        self.commit(slice.batch)
     }
 }

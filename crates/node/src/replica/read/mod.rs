@@ -1,6 +1,7 @@
 //! Reads of clients: single keys, and range scans for listings. Also the rows to prefetch for a
-//! key.
+//! key, and the bulk reads of maintenance.
 
+pub(crate) mod bulk;
 pub(crate) mod empty_ranges;
 pub(crate) mod scan;
 

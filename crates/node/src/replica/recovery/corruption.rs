@@ -131,15 +131,21 @@ impl<W> Replica<W> {
         Ok(())
     }
 
+    /// Deletes the mark and the index rows of a corrupt key whose bucket was dropped. The bucket
+    /// purge misses them if the record is lost. After an error, the key stays marked on disk.
+    pub(crate) fn forget_corrupt_key(&mut self, at: &KeyAt) {
+        let (vnode, bucket, key) = at;
+        let (mut batch, gone) = (Batch::new(), Record::new());
+        let removed = self.rewrite_record(*vnode, *bucket, key, &gone, &gone, &mut batch);
+        if removed.is_ok() {
+            self.unmark_corrupt(*vnode, *bucket, key, &mut batch);
+            let _ = self.commit(batch);
+        }
+    }
+
     /// Deletes the note that a key is corrupt, because its record is repaired or its bucket was
     /// dropped.
-    pub(crate) fn unmark_corrupt(
-        &mut self,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &Bytes,
-        batch: &mut Batch,
-    ) {
+    fn unmark_corrupt(&mut self, vnode: VnodeId, bucket: BucketId, key: &Bytes, batch: &mut Batch) {
         if self.is_corrupt(vnode, bucket, key) == Ok(true) {
             self.corrupt_keys -= 1;
         }

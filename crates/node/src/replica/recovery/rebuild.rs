@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::{Dot, PagedDots, Record};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, DurabilityLevel, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
 
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
@@ -51,14 +51,14 @@ impl RebuildJob {
     ///
     /// It also takes the dots of other replica sets in the partition. This does no harm, because no
     /// dot belongs to two replica sets.
-    pub(crate) fn read(
+    pub(crate) fn read<W>(
         &mut self,
-        storage: &dyn Storage,
+        replica: &Replica<W>,
         mut units: usize,
     ) -> Result<bool, StorageError> {
         let bounds = records::of_partition(self.vnode.partition).resumed_at(Some(&self.from));
         let (found, mut last) = (&mut self.found, None);
-        let visited = records::visit(storage, bounds.as_range(), |key, stored| {
+        let visited = records::visit(replica.storage(), bounds.as_range(), |key, stored| {
             // A record that cannot be decoded is noticed when its key is read. Its repair adds its
             // dots.
             if let Ok(record) = Record::decode(&Bytes::copy_from_slice(stored)) {

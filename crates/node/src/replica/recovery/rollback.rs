@@ -23,7 +23,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::{CommitReport, LifecycleState, Refusal};
+use quorate_protocol::{CommitReport, LifecycleState};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
 use rand::RngCore;
@@ -300,22 +300,6 @@ impl<W> Replica<W> {
     /// See [`RollbackDetector::verify_without_the_rest`].
     pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
         self.rollback.verify_without_the_rest(reachable);
-    }
-
-    /// Commits new layouts, and has them synced. `retires` says whether they retire a layout.
-    pub(crate) fn commit_layouts(
-        &mut self,
-        mut batch: Batch,
-        retires: bool,
-    ) -> Result<CommitSeq, Refusal> {
-        // The witnesses of a retired layout get no more reports. The number of this commit tells
-        // them that each disk with that layout is outdated (rule R2).
-        if retires {
-            self.rollback.number_commit(&mut batch);
-        }
-        let seq = self.commit_synced(batch)?;
-        self.rollback.committed(seq);
-        Ok(seq)
     }
 
     /// When to call [`Replica::store_commit_reports`].

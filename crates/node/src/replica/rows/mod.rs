@@ -7,20 +7,20 @@
 //! *Invariant:* only [`records::put`] stores a record. It also updates the record's leaf, and its
 //! rows in the tombstone index and the expiry index.
 
-pub(crate) mod bulk_delete;
-pub(crate) mod corrupt_marks;
+pub(super) mod bulk_delete;
+pub(super) mod corrupt_marks;
 pub(crate) mod disk_order;
-pub(crate) mod dot_pages;
-pub(crate) mod expiry_index;
+pub(super) mod dot_pages;
+pub(super) mod expiry_index;
 pub(crate) mod hints;
 mod keys;
 pub(crate) mod leaves;
-pub(crate) mod meta;
+pub(super) mod meta;
 pub(crate) mod prefetch;
 pub(crate) mod records;
-pub(crate) mod residual;
+pub(super) mod residual;
 pub(crate) mod tombstone_index;
-pub(crate) mod vnode_rows;
+pub(super) mod vnode_rows;
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Record};

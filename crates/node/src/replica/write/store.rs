@@ -55,7 +55,7 @@ impl<W> Replica<W> {
     ///
     /// # Errors
     /// A refusal, if the entry in the tree cannot be read at the moment. Then nothing has changed.
-    pub(crate) fn rewrite_record(
+    pub(in crate::replica) fn rewrite_record(
         &mut self,
         id: VnodeId,
         bucket: BucketId,
