@@ -79,16 +79,15 @@ fn node_exposes_its_storage_only_to_the_driver() {
 #[test]
 fn coordinator() {
     let layers = &[
-        "Accepted BucketCheck Coordinator RequestKind RequestState Subrequest Timer",
-        "accept request_log session terms waiting",
-        "ownership read",
+        "BucketCheck Coordinator RequestContext RequestKind RequestState Subrequest Timer",
+        "request_log requirements session validation waiting",
+        "list ownership read",
         "explain reservations",
-        "list write",
-        "locality",
-        "answers forward",
-        "layout_change",
-        "admin consensus",
-        "replies routing steps",
+        "write",
+        "answers consensus locality steps",
+        "forward",
+        "layout_change replies routing",
+        "admin",
     ];
     assert_layers("node", &["coordinator"], layers);
 }

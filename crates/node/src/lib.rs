@@ -69,7 +69,7 @@ pub use api::{
     StartCommand, WorkClass,
 };
 pub use config::{BucketDefaults, Config, Limits, LossCause};
-pub use coordinator::request_log::words_of;
+pub use coordinator::request_log::reply_label;
 pub use host_stats::{HostStats, PeerLink};
 #[doc(hidden)]
 pub use levels::{

@@ -410,7 +410,7 @@ mod tests {
     use crate::cluster::layouts::specs;
     use crate::cluster::quorum::QuorumState;
     use crate::config::BucketDefaults;
-    use crate::coordinator::terms::Terms;
+    use crate::coordinator::requirements::QuorumRequirements;
 
     /// Five nodes, of which two were declared dead and are replaced by two others.
     fn changing() -> Layouts {
@@ -443,7 +443,7 @@ mod tests {
             r: Some(Quorum::Majority),
             ..Options::default()
         };
-        let terms = Terms {
+        let requirements = QuorumRequirements {
             placement: &placement,
             partition: Partition(0),
             defaults: &defaults,
@@ -455,11 +455,11 @@ mod tests {
         let state = |needed: &crate::cluster::quorum::QuorumSpec, yes: &[u64]| {
             needed.quorum_state(|n| yes.contains(&n.0), |_| false)
         };
-        let read = terms.read().expect("possible").r;
+        let read = requirements.read().expect("possible").r;
         assert_eq!(state(&read, &[0, 1]), QuorumState::Pending);
         assert_eq!(state(&read, &[0, 1, 2]), QuorumState::Reached);
         // A write needs a majority in each of the two layouts.
-        let write = terms.write().expect("possible").w;
+        let write = requirements.write().expect("possible").w;
         assert_eq!(state(&write, &[0, 1, 2]), QuorumState::Reached);
         assert_eq!(state(&write, &[0, 1, 5, 6]), QuorumState::Pending);
         let asked = placement.primaries(Partition(0)).iter().map(|s| s.node.0);

@@ -1,7 +1,7 @@
 //! Reachability and replication lag of the other regions.
 //!
 //! Normally, the replication lag of a region is the time that a write takes to get there. This node
-//! measures one write at a time, the *trial*.
+//! measures one write at a time, the *lag probe*.
 //!
 //! Suppose that this node cannot reach a majority of a partition's replicas in a region. From then
 //! on, reads there may miss writes, so the lag grows with time. The lag ends when a majority is
@@ -22,11 +22,11 @@ use crate::host_stats::PeerLink;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// How long a trial counts, and how long it waits for replies.
+/// How long a probe counts, and how long it waits for replies.
 const RECENT: Duration = Duration::from_secs(60);
-/// The maximum number of trials that count. Between regions that are 100 ms apart, there are about
-/// ten trials per second.
-const TRIALS_MAX: usize = 256;
+/// The maximum number of probes that count. Between regions that are 100 ms apart, there are about
+/// ten probes per second.
+const LAG_SAMPLES_MAX: usize = 256;
 /// A standing queue is a backlog only if writes take this long. A fast link has many bytes in
 /// flight, too.
 const BACKLOG_LAG_MIN: Duration = Duration::from_secs(2);
@@ -35,7 +35,7 @@ const BACKLOG_LAG_MIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct Regions {
     others: SmallMap<String, Region>,
-    trial: Option<Trial>,
+    probe: Option<LagProbe>,
 }
 
 impl Regions {
@@ -54,7 +54,7 @@ struct Region {
     /// The nodes that were unreachable when a vnode fell behind, and still are. The time is when
     /// the vnode fell behind.
     away: SmallMap<NodeId, Time>,
-    /// How long recent trials took to reach all replicas there, and when each ended.
+    /// How long recent probes took to reach all replicas there, and when each ended.
     lags: VecDeque<(Time, Duration)>,
     queues: QueueTrend,
     /// When a full queue has last dropped the copy of a write for the region.
@@ -63,7 +63,7 @@ struct Region {
 
 /// The write that is being timed.
 #[derive(Debug)]
-struct Trial {
+struct LagProbe {
     id: RequestId,
     vnode: VnodeId,
     began: Time,
@@ -75,7 +75,7 @@ struct Trial {
 
 impl Region {
     fn add_lag(&mut self, now: Time, lag: Duration) {
-        if self.lags.len() >= TRIALS_MAX {
+        if self.lags.len() >= LAG_SAMPLES_MAX {
             self.lags.pop_front();
         }
         self.lags.push_back((now, lag));
@@ -109,7 +109,7 @@ impl NodeContext {
             .map(|name| (name.to_owned(), self.reaches_region(name)))
             .collect();
         let regions = &mut self.regions;
-        regions.trial = None;
+        regions.probe = None;
         let is_left = |name: &String| names.iter().any(|(left, _)| left == name);
         regions.others.retain(|name, _| is_left(name));
         for (name, is_reached) in names {
@@ -187,8 +187,8 @@ impl NodeContext {
     /// A node became unreachable.
     pub(crate) fn on_region_node_down(&mut self, node: NodeId) {
         let now = self.now;
-        if let Some(trial) = &mut self.regions.trial {
-            trial.awaited.retain(|awaited| *awaited != node);
+        if let Some(probe) = &mut self.regions.probe {
+            probe.awaited.retain(|awaited| *awaited != node);
         }
         let name = self.region_of(node).to_owned();
         let is_reached = self.reaches_region(&name);
@@ -244,14 +244,14 @@ impl NodeContext {
         links.map(|(_, link)| link).collect()
     }
 
-    // ---- Trials ----
+    // ---- Lag probes ----
 
-    /// The write that is about to be sent becomes the trial, if none is under way and the key has
+    /// The write that is about to be sent becomes the probe, if none is under way and the key has
     /// reachable replicas in other regions. Returns whether it did. All replicas must acknowledge a
-    /// trial, even those for which the client does not wait.
-    pub(crate) fn begin_trial(&mut self, id: RequestId, vnode: VnodeId) -> bool {
-        self.end_trial();
-        if self.regions.others.is_empty() || self.regions.trial.is_some() {
+    /// probe, even those for which the client does not wait.
+    pub(crate) fn begin_lag_probe(&mut self, id: RequestId, vnode: VnodeId) -> bool {
+        self.end_lag_probe();
+        if self.regions.others.is_empty() || self.regions.probe.is_some() {
             return false;
         }
         let own = self.region_of(self.config.me);
@@ -260,7 +260,7 @@ impl NodeContext {
         if awaited.is_empty() {
             return false;
         }
-        self.regions.trial = Some(Trial {
+        self.regions.probe = Some(LagProbe {
             id,
             vnode,
             began: self.now,
@@ -270,50 +270,50 @@ impl NodeContext {
         true
     }
 
-    /// A replica has replied. If it replied to the trial, records when.
-    pub(crate) fn on_trial_reply(&mut self, from: NodeId, id: RequestId, reply: &ReplicaReply) {
-        let trial = self.regions.trial.as_ref();
-        if trial.is_none_or(|trial| trial.id != id || !trial.awaited.contains(&from)) {
+    /// A replica has replied. If it replied to the probe, records when.
+    pub(crate) fn on_lag_probe_reply(&mut self, from: NodeId, id: RequestId, reply: &ReplicaReply) {
+        let probe = self.regions.probe.as_ref();
+        if probe.is_none_or(|probe| probe.id != id || !probe.awaited.contains(&from)) {
             return;
         }
         // The replica had the write before its reply was on its way.
         let way_back = self.host_stats.links.get(&from).map(PeerLink::one_way);
         let region = self.region_of(from).to_owned();
-        let Some(trial) = &mut self.regions.trial else {
+        let Some(probe) = &mut self.regions.probe else {
             return;
         };
         match reply {
             ReplicaReply::Merged { .. } => {
-                let took = self.now.since(trial.began);
+                let took = self.now.since(probe.began);
                 let took = took.saturating_sub(way_back.unwrap_or_default());
-                let lag = trial.lags.entry(region).or_insert(took);
+                let lag = probe.lags.entry(region).or_insert(took);
                 *lag = took.max(*lag);
             }
             // The replica is asked again.
             ReplicaReply::Refused(Refusal::WrongLayout { .. }) => return,
             _ => {}
         }
-        trial.awaited.retain(|awaited| *awaited != from);
-        self.end_trial();
+        probe.awaited.retain(|awaited| *awaited != from);
+        self.end_lag_probe();
     }
 
-    /// Records the result of the trial, if it is over.
-    fn end_trial(&mut self) {
+    /// Records the result of the probe, if it is over.
+    fn end_lag_probe(&mut self) {
         let now = self.now;
         let is_over =
-            |trial: &mut Trial| trial.awaited.is_empty() || now.since(trial.began) >= RECENT;
-        let Some(trial) = self.regions.trial.take_if(is_over) else {
+            |probe: &mut LagProbe| probe.awaited.is_empty() || now.since(probe.began) >= RECENT;
+        let Some(probe) = self.regions.probe.take_if(is_over) else {
             return;
         };
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
-            match trial.lags.get(name) {
+            match probe.lags.get(name) {
                 Some(lag) => region.add_lag(now, *lag),
                 // No replica there has accepted the write.
                 None if self.config.maintenance
-                    && !self.replicas_in(name, trial.vnode).is_empty() =>
+                    && !self.replicas_in(name, probe.vnode).is_empty() =>
                 {
-                    region.behind.entry(trial.vnode).or_insert(trial.began);
+                    region.behind.entry(probe.vnode).or_insert(probe.began);
                 }
                 None => {}
             }
@@ -323,7 +323,7 @@ impl NodeContext {
 
     /// What this node knows of each other region.
     pub(crate) fn region_links(&mut self) -> Vec<RegionLink> {
-        self.end_trial();
+        self.end_lag_probe();
         self.forget_gone_vnodes();
         let regions = self.regions.others.iter();
         let links = regions.map(|(name, region)| self.region_link(name, region));
@@ -338,12 +338,12 @@ impl NodeContext {
         let behind = region.behind.values().copied().chain(region.lost_at).min();
         let behind = behind.map(|since| now.since(since));
         let one_way = round_trip.unwrap_or_default() / 2;
-        // If no replica there has acknowledged the trial yet, the lag is at least the time since it
+        // If no replica there has acknowledged the probe yet, the lag is at least the time since it
         // began. The acknowledgement may already be on its way, so the time for that is subtracted.
-        let trial = self.regions.trial.as_ref().filter(|trial| {
-            !trial.lags.contains_key(name) && !self.replicas_in(name, trial.vnode).is_empty()
+        let probe = self.regions.probe.as_ref().filter(|probe| {
+            !probe.lags.contains_key(name) && !self.replicas_in(name, probe.vnode).is_empty()
         });
-        let waits = trial.map(|trial| now.since(trial.began).saturating_sub(one_way));
+        let waits = probe.map(|probe| now.since(probe.began).saturating_sub(one_way));
         // Without recent writes, the lag is the time that the next write would take: half a round
         // trip.
         let writes = region.recent_lag(now).unwrap_or(one_way);

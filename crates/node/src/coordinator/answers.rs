@@ -12,7 +12,7 @@ use quorate_protocol::{
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::coordinator::read::state::{Purpose, ReadState};
+use crate::coordinator::read::state::{ReadPurpose, ReadState};
 use crate::coordinator::write::state::{KeyState, WriteState};
 use crate::replica::corrupt;
 use crate::replica::session::{Session, live_dots};
@@ -67,15 +67,15 @@ impl Coordinator {
         record: &Record,
         now_ms: u64,
     ) -> Result<KeyAnswer, Refusal> {
-        if !read.has_primary() && read.needed.options.needs_primary() {
+        if !read.has_primary() && read.requirements.options.needs_primary() {
             // A fallback without a hint knows nothing about the key. A hint may have only a part of
             // the value, so no script or transaction may build on it.
             let has_value = read.target.policy.rules().has_value(record, now_ms);
-            if !has_value.map_err(corrupt)? || read.needed.options.before_write {
+            if !has_value.map_err(corrupt)? || read.requirements.options.before_write {
                 return Err(cx.no_primary(&read.target));
             }
         }
-        let options = &read.needed.options;
+        let options = &read.requirements.options;
         self.answer_to_get(cx, &read.target, &read.purpose, options, record, now_ms)
     }
 
@@ -84,13 +84,13 @@ impl Coordinator {
         &self,
         cx: &NodeContext,
         target: &Target,
-        purpose: &Purpose,
+        purpose: &ReadPurpose,
         options: &Options,
         record: &Record,
         now_ms: u64,
     ) -> Result<KeyAnswer, Refusal> {
         let bytes_max = options.answer_bytes_max;
-        if let Purpose::Commands(commands) = purpose {
+        if let ReadPurpose::Commands(commands) = purpose {
             let (rules, limits) = (target.policy.rules(), &cx.config.limits);
             let replies = rules.run_reads(record, commands, now_ms, limits.value_bytes_max);
             let replies = replies.map_err(corrupt)?;
@@ -120,11 +120,15 @@ impl Coordinator {
             let mut records = write
                 .keys
                 .iter()
-                .flat_map(|key| key.made.as_ref()?.record.as_ref());
+                .flat_map(|key| key.applied.as_ref()?.record.as_ref());
             records.any(|record| session.is_ambiguous_about(|| live_dots(record)))
         };
-        let shows_values =
-            shows_values && !write.terms.session.as_deref().is_some_and(is_ambiguous);
+        let shows_values = shows_values
+            && !write
+                .requirements
+                .session
+                .as_deref()
+                .is_some_and(is_ambiguous);
         let keys = write.keys.iter();
         let answers = keys.map(|key| self.answer_to_key(cx, write, key, shows_values));
         let keys = answers.collect();
@@ -133,13 +137,13 @@ impl Coordinator {
             None => Answer::Keys(keys),
         };
         // Only a write of one key can be part of a session.
-        let (Some(session), key) = (&write.terms.session, &write.keys[0]) else {
+        let (Some(session), key) = (&write.requirements.session, &write.keys[0]) else {
             return answer;
         };
         // From now on, the session has seen the change that the write made, and what the answer
         // shows.
-        let made = key.made.as_ref().expect("the write was made");
-        let change = Record::decode(&made.delta).expect("a change that was just encoded");
+        let applied = key.applied.as_ref().expect("the write was made");
+        let change = Record::decode(&applied.delta).expect("a change that was just encoded");
         let rules = key.target.policy.rules();
         let mut session_after = Session::clone(session);
         let primaries = key
@@ -155,7 +159,7 @@ impl Coordinator {
             session_after.note_hints_on(fallbacks.filter(|node| write.has_acknowledged(*node)));
         }
         session_after = session_after.learnt(rules, &change);
-        if let Some(record) = made
+        if let Some(record) = applied
             .record
             .as_ref()
             .filter(|_| shows_values && !key.is_delete)
@@ -165,7 +169,7 @@ impl Coordinator {
         self.wrap_in_session(
             cx,
             &key.target,
-            &write.terms.options,
+            &write.requirements.options,
             &session_after,
             &answer,
         )
@@ -178,21 +182,21 @@ impl Coordinator {
         key: &KeyState,
         shows_values: bool,
     ) -> KeyAnswer {
-        let made = key.made.as_ref().expect("the write was made");
-        if !made.replies.is_empty() && !key.is_delete && !key.is_expire && !shows_values {
-            return KeyAnswer::Replies(made.replies.clone());
+        let applied = key.applied.as_ref().expect("the write was made");
+        if !applied.replies.is_empty() && !key.is_delete && !key.is_expire && !shows_values {
+            return KeyAnswer::Replies(applied.replies.clone());
         }
         let written = || KeyAnswer::Written {
-            context: if made.stored.is_empty() {
+            context: if applied.stored.is_empty() {
                 Bytes::new()
             } else {
-                self.seal(cx, &key.target, &made.stored)
+                self.seal(cx, &key.target, &applied.stored)
             },
         };
-        let Some(record) = made.record.as_ref().filter(|_| !key.is_delete) else {
+        let Some(record) = applied.record.as_ref().filter(|_| !key.is_delete) else {
             return written();
         };
-        let record = match &write.terms.session {
+        let record = match &write.requirements.session {
             Some(session) => Cow::Owned(session.without_removed(record)),
             None => Cow::Borrowed(record),
         };

@@ -14,8 +14,8 @@ use quorate_ring::NodeId;
 
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::read::state::Ask;
-use crate::coordinator::terms::Terms;
+use crate::coordinator::read::state::ReplicaQuery;
+use crate::coordinator::requirements::QuorumRequirements;
 use crate::time::Time;
 
 /// The maximum number of dots in one step, and of siblings in an explanation. Merges may leave more
@@ -51,7 +51,7 @@ impl ExplainLog {
         let name = |node: NodeId| cx.layouts.node(node).map_or("", |n| n.name.as_str());
         let region = |node: NodeId| cx.layouts.node(node).map_or("", |n| n.region.as_str());
         let options = request.options().copied().unwrap_or_default();
-        let terms = Terms::new(target, &options, None);
+        let requirements = QuorumRequirements::new(target, &options, None);
         let nodes: Vec<NodeId> = replicas.iter().map(|s| s.node).collect();
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
         let set = target.policy.placement.replica_set();
@@ -64,7 +64,7 @@ impl ExplainLog {
             generation: request
                 .target()
                 .map_or(0, |(bucket, _)| cx.buckets.entry(bucket).generation),
-            needed: terms.words(!request.is_write(), request.is_write()),
+            needed: requirements.describe(!request.is_write(), request.is_write()),
             replicas: replicas
                 .map(|&node| replica(name(node), region(node)))
                 .collect(),
@@ -97,15 +97,15 @@ impl ExplainLog {
     }
 
     /// These replicas were asked for what they have.
-    pub(crate) fn asked(&mut self, now: Time, asks: &[Ask]) {
-        for ask in asks {
-            let what = match (ask.in_place_of, ask.digest_only) {
-                _ if ask.repeats > 0 => "asked again, because a fallback has other values",
+    pub(crate) fn queried(&mut self, now: Time, queries: &[ReplicaQuery]) {
+        for query in queries {
+            let what = match (query.in_place_of, query.digest_only) {
+                _ if query.repeats > 0 => "asked again, because a fallback has other values",
                 (Some(_), _) => "asked for what it keeps",
                 (None, true) => "asked for a digest",
                 (None, false) => "asked for the record",
             };
-            self.note(now, ask.node, what);
+            self.note(now, query.node, what);
         }
     }
 
@@ -181,7 +181,7 @@ impl ExplainLog {
     }
 
     /// The request was forwarded to this replica, which is to coordinate it.
-    pub(crate) fn passed_on(&mut self, now: Time, to: NodeId) {
+    pub(crate) fn forwarded(&mut self, now: Time, to: NodeId) {
         self.note(now, to, "passed on");
     }
 
@@ -190,13 +190,13 @@ impl ExplainLog {
         let at = self.observations.iter().position(|s| s.node == node);
         let replica = at.map(|at| &self.explanation.replicas[at]);
         let last = replica.and_then(|r| r.steps.last());
-        if last.is_some_and(|step| is_question(&step.what)) {
+        if last.is_some_and(|step| expects_reply(&step.what)) {
             self.note(now, node, "lost");
         }
     }
 
     /// A node was unreachable, so it was not sent the write.
-    pub(crate) fn out_of_reach(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn unreachable(&mut self, now: Time, node: NodeId) {
         self.note(now, node, "lost");
     }
 
@@ -207,12 +207,12 @@ impl ExplainLog {
 
     /// Explains the merged result of a read: why there are several values, and which values are
     /// hidden because they have expired.
-    pub(crate) fn found(&mut self, record: &Record, now_ms: u64) {
+    pub(crate) fn read_siblings(&mut self, record: &Record, now_ms: u64) {
         let mut shown = record.clone();
         shown.hide_expired(now_ms);
         self.explanation.siblings = match shown.live().len() {
             0 | 1 => Vec::new(),
-            _ => self.why(&shown, record.digest()),
+            _ => self.sibling_reasons(&shown, record.digest()),
         };
         let hidden = record.live().iter().filter(|s| s.is_expired(now_ms));
         for sibling in hidden.take(DOTS_MAX) {
@@ -226,7 +226,7 @@ impl ExplainLog {
     }
 
     /// Explains why each value is live. `digest` is the digest of everything that the read found.
-    fn why(&self, record: &Record, digest: Digest) -> Vec<String> {
+    fn sibling_reasons(&self, record: &Record, digest: Digest) -> Vec<String> {
         let showing: Vec<(&str, Option<&Record>)> = self
             .observations
             .iter()
@@ -238,15 +238,15 @@ impl ExplainLog {
                 None => None,
             })
             .collect();
-        why_found(record, &showing)
+        read_sibling_reasons(record, &showing)
     }
 
     /// Explains why a put's value has siblings. `record` is what the replica has after the put, and
     /// `delta` is the change that the put made.
-    pub(crate) fn left(&mut self, record: &Record, delta: &Record) {
+    pub(crate) fn put_siblings(&mut self, record: &Record, delta: &Record) {
         self.explanation.siblings = match record.live().len() {
             0 | 1 => Vec::new(),
-            _ => why_left(record, delta),
+            _ => put_sibling_reasons(record, delta),
         };
     }
 
@@ -313,7 +313,7 @@ pub(crate) fn replica(node: &str, region: &str) -> ExplainedReplica {
 }
 
 /// Whether a step asks a node for something, so that its reply is outstanding.
-fn is_question(what: &str) -> bool {
+fn expects_reply(what: &str) -> bool {
     what.starts_with("asked") || what.starts_with("sent the write") || what == "passed on"
 }
 
@@ -332,7 +332,7 @@ fn intervals(tombstones: &DotSet) -> u32 {
 /// For each live value that a read found: why it is live, which replicas returned it, and which
 /// other writes of its actor are removed. `showing` has the record of each replica, or `None` if
 /// the replica has all the values.
-fn why_found(record: &Record, showing: &[(&str, Option<&Record>)]) -> Vec<String> {
+fn read_sibling_reasons(record: &Record, showing: &[(&str, Option<&Record>)]) -> Vec<String> {
     let live = || record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
     let sentence = |dot: Dot| {
         let (with, without): (Vec<_>, Vec<_>) = showing.iter().partition(|(_, shown)| {
@@ -364,7 +364,7 @@ fn why_found(record: &Record, showing: &[(&str, Option<&Record>)]) -> Vec<String
 }
 
 /// For each value that is live after a put: why it is live.
-fn why_left(record: &Record, delta: &Record) -> Vec<String> {
+fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
     let own = delta.live().first().map(|s| s.range.dot);
     // A context that comes from a read names at least one dot, so the put removes something.
     let blind = delta.tombstones().is_empty();

@@ -16,8 +16,8 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext, remaining_ms};
 use crate::coordinator::forward::candidates::current_candidates;
-use crate::coordinator::terms::{Terms, write_terms};
-use crate::coordinator::write::prepare::KeyRead;
+use crate::coordinator::requirements::{QuorumRequirements, write_requirements};
+use crate::coordinator::write::pre_read::KeyRead;
 use crate::coordinator::{BucketCheck, Coordinator, RequestKind, Subrequest, Timer};
 
 impl Coordinator {
@@ -54,18 +54,22 @@ impl Coordinator {
             }
         }
         let targets = write.keys.iter().map(|key| &key.target);
-        let terms = write_terms(targets, &write.terms.options, write.terms.session.as_ref());
+        let requirements = write_requirements(
+            targets,
+            &write.requirements.options,
+            write.requirements.session.as_ref(),
+        );
         // With these layouts, the write can never meet its quorums. Its outcome is unknown, because
         // it may have been sent.
-        let Ok(terms) = terms else {
-            let answer = write.without_quorum(QuorumFailure::Unreachable);
+        let Ok(requirements) = requirements else {
+            let answer = write.quorum_failure(QuorumFailure::Unreachable);
             return self.finish(cx, id, answer);
         };
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let replicas: Vec<NodeId> = replicas.iter().map(|replica| replica.node).collect();
         write.mark_dead_as_failed(&target);
         write.target = target;
-        write.terms = terms;
+        write.requirements = requirements;
         if !write.is_written() {
             return; // The write is not sent yet. It will be sent to all current replicas.
         }
@@ -73,7 +77,7 @@ impl Coordinator {
         write.promote(&replicas);
         let asked: Vec<NodeId> = replicas
             .into_iter()
-            .filter(|n| !write.was_asked(*n))
+            .filter(|n| !write.was_sent_to(*n))
             .collect();
         self.hint_writes -= before - write.hints_outstanding();
         for node in asked {
@@ -91,15 +95,15 @@ impl Coordinator {
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let (deadline, trace) = (state.accepted.deadline, state.accepted.trace);
+        let (deadline, trace) = (state.request_cx.deadline, state.request_cx.trace);
         let RequestKind::Write(write) = &mut state.kind else {
             return;
         };
         let Some(changes) = write.changes() else {
             return;
         };
-        let is_too_often = write.was_asked_too_often(node, ATTEMPTS_MAX);
-        write.mark_asked(node);
+        let is_too_often = write.has_exhausted_attempts(node, ATTEMPTS_MAX);
+        write.mark_sent(node);
         let vnode = write.target.vnode;
         let mut all = changes.iter();
         if all.any(|change| cx.is_gone_here(vnode, change)) {
@@ -113,7 +117,7 @@ impl Coordinator {
         let request = ReplicaRequest::Merge(Merge {
             vnode,
             changes,
-            durable: write.terms.durable,
+            durable: write.requirements.durable,
             hint_for: None,
             route: Route::default(),
         });
@@ -170,24 +174,35 @@ impl Coordinator {
             read.target = target; // The read goes on with the same replicas.
             return;
         }
-        let needed = read.needed.clone();
+        let requirements = read.requirements.clone();
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
         let RequestKind::Read(read) = state.kind else {
             return;
         };
-        let of = read.purpose.belongs_to();
-        let needed = Terms::new(&target, &needed.options, needed.session.as_ref()).read();
-        let mut accepted = state.accepted;
-        accepted.began = cx.now;
+        let of = read.purpose.parent_write();
+        let requirements = QuorumRequirements::new(
+            &target,
+            &requirements.options,
+            requirements.session.as_ref(),
+        )
+        .read();
+        let mut request_cx = state.request_cx;
+        request_cx.began = cx.now;
         cx.emit(Event::ReadMoved);
-        let begun = needed.and_then(|needed| {
-            self.read(cx, accepted.clone(), target.clone(), needed, read.purpose)
+        let begun = requirements.and_then(|requirements| {
+            self.read(
+                cx,
+                request_cx.clone(),
+                target.clone(),
+                requirements,
+                read.purpose,
+            )
         });
         match (begun, of) {
             (Ok(read), Some(of)) => {
-                if let Some(state) = self.prepare_state_mut(of) {
+                if let Some(state) = self.pre_read_state_mut(of) {
                     state.replace_read(id, read);
                 } else if let Some(state) = self.consensus_state_mut(of) {
                     state.replace_read(id, read);
@@ -196,7 +211,7 @@ impl Coordinator {
             (Ok(_), None) => {}
             (Err(refusal), Some(of)) => {
                 let refused = quorate_protocol::Answer::Refused(refusal);
-                let (found, log) = (Err(refused), accepted.explain_log);
+                let (found, log) = (Err(refused), request_cx.explain_log);
                 self.end_subrequest(
                     cx,
                     Subrequest::KeyRead(KeyRead {
@@ -209,7 +224,7 @@ impl Coordinator {
             }
             (Err(refusal), None) => {
                 let refused = quorate_protocol::Answer::Refused(refusal);
-                self.send_answer(cx, accepted, refused);
+                self.send_answer(cx, request_cx, refused);
             }
         }
     }
@@ -222,28 +237,29 @@ impl Coordinator {
         let RequestKind::List(list) = state.kind else {
             return;
         };
-        let mut accepted = state.accepted;
-        accepted.began = cx.now;
+        let mut request_cx = state.request_cx;
+        request_cx.began = cx.now;
         let change = list.change.clone();
-        if let Err(refusal) = self.begin_list(cx, accepted.clone(), list.query.list, change.clone())
+        if let Err(refusal) =
+            self.begin_list(cx, request_cx.clone(), list.query.list, change.clone())
         {
             let refused = quorate_protocol::Answer::Refused(refusal);
             match change {
                 Some(change) => {
                     let check = BucketCheck {
-                        accepted,
+                        request_cx,
                         request: change,
                         found: refused,
                     };
                     self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
                 }
-                None => self.send_answer(cx, accepted, refused),
+                None => self.send_answer(cx, request_cx, refused),
             }
         }
     }
 
     /// Repeats the requests that a node has refused because of the layout.
-    pub(crate) fn repeat_refused_requests(&mut self, cx: &mut NodeContext, from: NodeId) {
+    pub(crate) fn retry_wrong_layout(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
             let Some(state) = self.requests.get_mut(&id) else {
@@ -275,7 +291,7 @@ impl Coordinator {
             return;
         }
         let candidates = current_candidates(cx, forward);
-        if forward.again(candidates, ATTEMPTS_MAX) {
+        if forward.retry(candidates, ATTEMPTS_MAX) {
             cx.emit(Event::ForwardedAgain);
             self.send_to_next_coordinator(cx, id);
         } else {

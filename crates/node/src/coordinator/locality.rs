@@ -13,7 +13,7 @@ use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::{Origin, Target};
 use crate::config::BucketDefaults;
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::write::plan::{Decoded, Exclusive};
+use crate::coordinator::write::plan::{DecodedOperations, Exclusive};
 
 /// Whether a node may forward a request to another region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -31,7 +31,7 @@ impl Locality {
     pub(crate) fn of(
         cx: &NodeContext,
         request: &Request,
-        operations: &Decoded,
+        operations: &DecodedOperations,
         exclusive: Option<Exclusive>,
         target: &Target,
     ) -> Locality {

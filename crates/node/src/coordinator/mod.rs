@@ -6,7 +6,7 @@
 //! node to ask, or the result. `consensus` runs the gets and writes of linearizable buckets. The
 //! other files serve all requests:
 //!
-//! - `accept` validates requests, `routing` picks the coordinator, and `terms` resolves R and W.
+//! - `validation` checks requests, `routing` picks the coordinator, `requirements` has R and W.
 //! - `locality` keeps a request with a local quorum in its region.
 //! - `waiting` queues requests, also for `ownership` and `reservations`, two mutual exclusions.
 //! - `steps` and `replies` continue and end requests. `answers` builds the answers about keys.
@@ -19,7 +19,6 @@
 //! What a replica does for a request belongs in `replica`, even if the replica is on this node.
 //! Background work belongs in the folder of its mechanism, such as `handoff` or `anti_entropy`.
 
-pub(crate) mod accept;
 pub(crate) mod admin;
 pub(crate) mod answers;
 pub(crate) mod consensus;
@@ -32,11 +31,12 @@ pub(crate) mod ownership;
 pub(crate) mod read;
 pub(crate) mod replies;
 pub(crate) mod request_log;
+pub(crate) mod requirements;
 pub(crate) mod reservations;
 pub(crate) mod routing;
 pub(crate) mod session;
 pub(crate) mod steps;
-pub(crate) mod terms;
+pub(crate) mod validation;
 pub(crate) mod waiting;
 pub(crate) mod write;
 
@@ -51,22 +51,22 @@ use quorate_ring::NodeId;
 use crate::api::RequestLogConfig;
 use crate::cluster::layouts;
 use crate::context::{Local, NodeContext, ReplyTo};
-use crate::coordinator::admin::bucket_proposal::ChangeState;
+use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::admin::partition_repair::RepairState;
 use crate::coordinator::admin::status::StatusState;
 use crate::coordinator::consensus::Proposers;
 use crate::coordinator::consensus::request::ConsensusState;
 use crate::coordinator::explain::ExplainLog;
+use crate::coordinator::forward::shutdown::ShutdownState;
 use crate::coordinator::forward::state::ForwardState;
-use crate::coordinator::forward::stopping::Stops;
 use crate::coordinator::list::state::ListState;
-use crate::coordinator::ownership::Ownerships;
-use crate::coordinator::read::hedging::Hedging;
-use crate::coordinator::read::read_repair::Repairs;
+use crate::coordinator::ownership::OwnershipTable;
+use crate::coordinator::read::hedging::HedgeBudget;
+use crate::coordinator::read::read_repair::ReadRepairs;
 use crate::coordinator::read::state::ReadState;
 use crate::coordinator::reservations::Reservations;
-use crate::coordinator::waiting::Waiting;
-use crate::coordinator::write::prepare::{KeyRead, PrepareState};
+use crate::coordinator::waiting::WaitingRequest;
+use crate::coordinator::write::pre_read::{KeyRead, PreReadState};
 use crate::coordinator::write::state::WriteState;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -86,14 +86,14 @@ pub(crate) struct Coordinator {
     bytes_in_flight: usize,
     /// The timers of all requests.
     timers: BTreeSet<(Time, RequestId, Timer)>,
-    hedging: Hedging,
-    repairs: Repairs,
+    hedging: HedgeBudget,
+    repairs: ReadRepairs,
     reservations: Reservations,
     /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
     hint_writes: usize,
-    pub(crate) ownerships: Ownerships,
+    pub(crate) ownerships: OwnershipTable,
     pub(crate) proposers: Proposers,
-    pub(crate) stops: Stops,
+    pub(crate) shutdown: ShutdownState,
     request_log: RequestLogConfig,
     /// The subrequests that have ended. For each of them, the queue of local messages has a
     /// [`Local::SubrequestEnded`].
@@ -101,7 +101,7 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new(hedging: Hedging) -> Self {
+    pub(crate) fn new(hedging: HedgeBudget) -> Self {
         Coordinator {
             requests: BTreeMap::new(),
             follow_ups: SmallMap::new(),
@@ -109,12 +109,12 @@ impl Coordinator {
             bytes_in_flight: 0,
             timers: BTreeSet::new(),
             hedging,
-            repairs: Repairs::default(),
+            repairs: ReadRepairs::default(),
             reservations: Reservations::default(),
             hint_writes: 0,
-            ownerships: Ownerships::default(),
+            ownerships: OwnershipTable::default(),
             proposers: Proposers::default(),
-            stops: Stops::default(),
+            shutdown: ShutdownState::default(),
             request_log: RequestLogConfig::default(),
             ended_subrequests: VecDeque::new(),
             layout_json: OnceCell::new(),
@@ -125,21 +125,22 @@ impl Coordinator {
     pub(crate) fn start(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         kind: RequestKind,
     ) -> RequestId {
         let id = cx.fresh_id();
-        self.insert(id, accepted, kind);
+        self.insert(id, request_cx, kind);
         id
     }
 
-    fn insert(&mut self, id: RequestId, accepted: Accepted, kind: RequestKind) {
-        self.timers.insert((accepted.deadline, id, Timer::Deadline));
-        self.ownerships.begun(id, &accepted, &kind);
+    fn insert(&mut self, id: RequestId, request_cx: RequestContext, kind: RequestKind) {
+        self.timers
+            .insert((request_cx.deadline, id, Timer::Deadline));
+        self.ownerships.on_request_started(id, &request_cx, &kind);
         let state = RequestState {
-            accepted,
+            request_cx,
             kind,
-            heard: Vec::new(),
+            replies: Vec::new(),
         };
         self.bytes_in_flight += state.kind.bytes();
         self.requests.insert(id, state);
@@ -176,7 +177,7 @@ impl Coordinator {
     }
 
     /// Forgets the description of the layout, because the layouts have changed.
-    pub(crate) fn forget_description(&mut self) {
+    pub(crate) fn invalidate_layout_json(&mut self) {
         self.layout_json.take();
     }
 
@@ -214,17 +215,17 @@ states! {
     Write(WriteState): write_state, write_state_mut;
     Read(ReadState): read_state, read_state_mut;
     Forward(ForwardState): forward_state, forward_state_mut;
-    Change(ChangeState): change_state, change_state_mut;
+    Change(BucketChangeState): change_state, change_state_mut;
     List(ListState): list_state, list_state_mut;
     Repair(RepairState): repair_state, repair_state_mut;
-    Waiting(Waiting): waiting, waiting_mut;
-    Prepare(PrepareState): prepare_state, prepare_state_mut;
+    Waiting(WaitingRequest): waiting, waiting_mut;
+    PreRead(PreReadState): pre_read_state, pre_read_state_mut;
     Consensus(ConsensusState): consensus_state, consensus_state_mut;
 }
 
 /// What all requests have in common. If a request starts again, only `began` may change.
 #[derive(Clone, Debug)]
-pub(crate) struct Accepted {
+pub(crate) struct RequestContext {
     pub(crate) reply_to: ReplyTo,
     /// When the request was accepted, when its read or listing started again, or when its write
     /// began after a read.
@@ -247,22 +248,22 @@ pub(crate) struct Accepted {
 
 /// A request under way.
 pub(crate) struct RequestState {
-    pub(crate) accepted: Accepted,
+    pub(crate) request_cx: RequestContext,
     pub(crate) kind: RequestKind,
     /// The nodes that have replied, and when. Empty unless slow requests are reported.
-    heard: Vec<(NodeId, Time)>,
+    replies: Vec<(NodeId, Time)>,
 }
 
 pub(crate) enum RequestKind {
     Write(WriteState),
     Read(ReadState),
     Forward(ForwardState),
-    Change(ChangeState),
+    Change(BucketChangeState),
     List(Box<ListState>),
     /// A request whose coordination has not begun.
-    Waiting(Box<Waiting>),
+    Waiting(Box<WaitingRequest>),
     /// A write that reads some of its keys first.
-    Prepare(Box<PrepareState>),
+    PreRead(Box<PreReadState>),
     /// A get or write in a linearizable bucket.
     Consensus(Box<ConsensusState>),
     Status(StatusState),
@@ -300,7 +301,7 @@ impl RequestKind {
             RequestKind::Forward(forward) => forward.request.bytes(),
             RequestKind::Read(read) => read.purpose.bytes(),
             RequestKind::Waiting(waiting) => waiting.request.bytes(),
-            RequestKind::Prepare(state) => state.writing.bytes,
+            RequestKind::PreRead(state) => state.write_plan.bytes,
             RequestKind::Consensus(state) => state.request.bytes(),
             RequestKind::Change(_)
             | RequestKind::List(_)
@@ -342,7 +343,7 @@ impl Coordinator {
 
 /// The result of a check whether a bucket has keys.
 pub(crate) struct BucketCheck {
-    pub(crate) accepted: Accepted,
+    pub(crate) request_cx: RequestContext,
     /// The change, and the generation of the bucket that was checked.
     pub(crate) request: (BucketRequest, u32),
     /// The answer of the listing: at most one key.

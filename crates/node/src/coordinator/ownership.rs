@@ -32,12 +32,12 @@ use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
 use crate::coordinator::waiting::Stage;
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// How often a replica that waits for permissions asks again. A message may have been lost.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long writes wait for a permission. Healthy replicas grant it much sooner. Afterwards, each
 /// write reads its keys first, until the permission arrives.
@@ -45,13 +45,13 @@ const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The ownerships of this node.
 #[derive(Default)]
-pub(crate) struct Ownerships {
+pub(crate) struct OwnershipTable {
     all: BTreeMap<OwnershipId, Ownership>,
     /// The ownerships in which something has happened since they were last advanced.
     due: BTreeSet<OwnershipId>,
     /// The replicas that have asked while this node was not connected to them, and when.
     unconnected: SmallMap<NodeId, Time>,
-    ask_again_at: Option<Time>,
+    retry_at: Option<Time>,
 }
 
 #[derive(Default)]
@@ -61,16 +61,16 @@ struct Ownership {
     /// The replicas whose permission this node has.
     permissions: BTreeSet<NodeId>,
     /// The replicas that this node has asked, with the id and the time of the first message.
-    asked: SmallMap<NodeId, (RequestId, Time)>,
+    requested: SmallMap<NodeId, (RequestId, Time)>,
     /// The replicas that wait for this node's permission.
-    askers: SmallMap<NodeId, Asker>,
+    requesters: SmallMap<NodeId, PermissionRequest>,
     /// The writes that wait.
     waiting: BTreeSet<RequestId>,
     /// The number of writes under way, and of the reads that belong to them.
     running: usize,
 }
 
-struct Asker {
+struct PermissionRequest {
     id: RequestId,
     /// Whether this node has begun writes since the replica asked.
     has_waited_one_round: bool,
@@ -81,7 +81,7 @@ impl Ownership {
     fn forget(&mut self, node: NodeId) {
         self.is_held = false;
         self.permissions.remove(&node);
-        self.asked.remove(&node);
+        self.requested.remove(&node);
     }
 }
 
@@ -104,7 +104,7 @@ fn awaited_by(kind: &RequestKind) -> Option<OwnershipId> {
 }
 
 /// The other replicas that may coordinate the same exclusive writes.
-fn rivals(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
+fn contenders(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
     let mut nodes = cx.primaries(id.vnode);
     nodes.retain(|node| *node != cx.config.me);
     if id.is_local {
@@ -124,12 +124,12 @@ fn has_separate_owner(cx: &NodeContext, vnode: VnodeId, node: NodeId) -> bool {
     })
 }
 
-impl Ownerships {
+impl OwnershipTable {
     /// Whether an exclusive write may begin at once.
-    pub(crate) fn may_begin_at_once(&self, id: OwnershipId) -> bool {
+    pub(crate) fn is_held_uncontended(&self, id: OwnershipId) -> bool {
         let ownership = self.all.get(&id);
         ownership.is_some_and(|ownership| {
-            ownership.is_held && ownership.askers.is_empty() && ownership.waiting.is_empty()
+            ownership.is_held && ownership.requesters.is_empty() && ownership.waiting.is_empty()
         })
     }
 
@@ -142,22 +142,32 @@ impl Ownerships {
     /// When [`Coordinator::advance_ownership`] has something to do, unless a message arrives
     /// before.
     pub(crate) fn wake_at(&self) -> Option<Time> {
-        self.ask_again_at
+        self.retry_at
     }
 
     /// Notes that a request has begun.
-    pub(crate) fn begun(&mut self, request: RequestId, accepted: &Accepted, kind: &RequestKind) {
+    pub(crate) fn on_request_started(
+        &mut self,
+        request: RequestId,
+        request_cx: &RequestContext,
+        kind: &RequestKind,
+    ) {
         if let Some(id) = awaited_by(kind) {
             self.all.entry(id).or_default().waiting.insert(request);
             self.due.insert(id);
-        } else if let Some(id) = accepted.ownership {
+        } else if let Some(id) = request_cx.ownership {
             self.all.entry(id).or_default().running += 1;
         }
     }
 
     /// Notes that a request has ended.
-    pub(crate) fn ended(&mut self, request: RequestId, accepted: &Accepted, kind: &RequestKind) {
-        let (id, is_waiting) = match (awaited_by(kind), accepted.ownership) {
+    pub(crate) fn on_request_ended(
+        &mut self,
+        request: RequestId,
+        request_cx: &RequestContext,
+        kind: &RequestKind,
+    ) {
+        let (id, is_waiting) = match (awaited_by(kind), request_cx.ownership) {
             (Some(id), _) => (id, true),
             (_, Some(id)) => (id, false),
             (_, None) => return,
@@ -168,13 +178,13 @@ impl Ownerships {
         } else {
             ownership.running -= 1;
         }
-        if !ownership.askers.is_empty() {
+        if !ownership.requesters.is_empty() {
             self.due.insert(id);
         }
     }
 
     /// Another replica asks for this node's permission.
-    pub(crate) fn on_asked(
+    pub(crate) fn on_permission_request(
         &mut self,
         cx: &mut NodeContext,
         from: NodeId,
@@ -187,14 +197,14 @@ impl Ownerships {
         let Some(ownership) = self.all.get_mut(&id) else {
             return cx.send(from, Message::Reply(request, ReplicaReply::Done));
         };
-        let asker = Asker {
+        let requester = PermissionRequest {
             id: request,
             has_waited_one_round: ownership
-                .askers
+                .requesters
                 .get(&from)
                 .is_some_and(|a| a.has_waited_one_round),
         };
-        ownership.askers.insert(from, asker);
+        ownership.requesters.insert(from, requester);
         self.due.insert(id);
     }
 
@@ -204,11 +214,11 @@ impl Ownerships {
         let mut all = self.all.iter_mut();
         if let Some((id, ownership)) = all.find(|(_, ownership)| {
             ownership
-                .asked
+                .requested
                 .get(&from)
                 .is_some_and(|(id, _)| *id == request)
         }) {
-            ownership.asked.remove(&from);
+            ownership.requested.remove(&from);
             ownership.permissions.insert(from);
             self.due.insert(*id);
         }
@@ -226,7 +236,7 @@ impl Ownerships {
         for (id, ownership) in self
             .all
             .iter_mut()
-            .filter(|(id, _)| rivals(cx, **id).contains(&node))
+            .filter(|(id, _)| contenders(cx, **id).contains(&node))
         {
             ownership.forget(node);
             self.due.insert(*id);
@@ -238,7 +248,7 @@ impl Ownerships {
         for (id, ownership) in &mut self.all {
             ownership.is_held = false;
             ownership.permissions.clear();
-            ownership.asked.clear();
+            ownership.requested.clear();
             self.due.insert(*id);
         }
     }
@@ -250,13 +260,15 @@ impl Ownerships {
         let (me, now) = (cx.config.me, cx.now);
         let ownership = self.all.get_mut(&id)?;
         if ownership.running == 0 {
-            let goes_first = |(node, asker): &(&NodeId, &Asker)| {
-                ownership.waiting.is_empty() || **node < me || asker.has_waited_one_round
+            let goes_first = |(node, requester): &(&NodeId, &PermissionRequest)| {
+                ownership.waiting.is_empty() || **node < me || requester.has_waited_one_round
             };
-            let first = ownership.askers.iter().filter(goes_first);
-            let first: Vec<_> = first.map(|(node, asker)| (*node, asker.id)).collect();
+            let first = ownership.requesters.iter().filter(goes_first);
+            let first: Vec<_> = first
+                .map(|(node, requester)| (*node, requester.id))
+                .collect();
             for (node, request) in first {
-                ownership.askers.remove(&node);
+                ownership.requesters.remove(&node);
                 ownership.forget(node);
                 cx.send(node, Message::Reply(request, ReplicaReply::Done));
             }
@@ -265,52 +277,50 @@ impl Ownerships {
             return None;
         }
         let mut may_begin = ownership
-            .askers
+            .requesters
             .values()
-            .all(|asker| !asker.has_waited_one_round);
-        for node in rivals(cx, id) {
+            .all(|requester| !requester.has_waited_one_round);
+        for node in contenders(cx, id) {
             if ownership.permissions.contains(&node) {
                 continue;
             }
             if cx.is_up(node) {
-                let ask = || (cx.call(node, ReplicaRequest::Ownership(id)), now);
-                let (_, asked_at) = *ownership.asked.entry(node).or_insert_with(ask);
-                may_begin &= now.since(asked_at) >= PERMISSION_TIME_MAX;
+                let message = || (cx.call(node, ReplicaRequest::Ownership(id)), now);
+                let (_, requested_at) = *ownership.requested.entry(node).or_insert_with(message);
+                may_begin &= now.since(requested_at) >= PERMISSION_TIME_MAX;
             } else {
-                let asked_at = self.unconnected.get(&node);
-                let has_asked = asked_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
+                let requested_at = self.unconnected.get(&node);
+                let has_asked = requested_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
                 may_begin &= !has_asked && !cx.may_connect_soon(node);
             }
         }
         if !may_begin {
-            self.ask_again_at.get_or_insert(now.after(ASK_AGAIN));
+            self.retry_at.get_or_insert(now.after(RETRY_INTERVAL));
             return None;
         }
-        for (_, asker) in ownership.askers.iter_mut() {
-            asker.has_waited_one_round = true;
+        for (_, requester) in ownership.requesters.iter_mut() {
+            requester.has_waited_one_round = true;
         }
-        let is_new = !std::mem::replace(&mut ownership.is_held, ownership.asked.is_empty());
+        let is_new = !std::mem::replace(&mut ownership.is_held, ownership.requested.is_empty());
         if !ownership.is_held {
-            self.ask_again_at.get_or_insert(now.after(ASK_AGAIN));
+            self.retry_at.get_or_insert(now.after(RETRY_INTERVAL));
         }
         Some((ownership.waiting.iter().copied().collect(), is_new))
     }
 
     /// Repeats the questions that have no reply yet, if it is time.
-    fn ask_again(&mut self, cx: &mut NodeContext) {
-        if self.ask_again_at.take_if(|at| *at <= cx.now).is_none() {
+    fn retry_requests(&mut self, cx: &mut NodeContext) {
+        if self.retry_at.take_if(|at| *at <= cx.now).is_none() {
             return;
         }
-        for (id, ownership) in self
-            .all
-            .iter()
-            .filter(|(_, ownership)| !ownership.waiting.is_empty() || !ownership.asked.is_empty())
-        {
+        for (id, ownership) in self.all.iter().filter(|(_, ownership)| {
+            !ownership.waiting.is_empty() || !ownership.requested.is_empty()
+        }) {
             self.due.insert(*id);
-            for (node, (request, _)) in ownership.asked.iter() {
-                let ask =
+            for (node, (request, _)) in ownership.requested.iter() {
+                let message =
                     Message::Replica(*request, Header::default(), ReplicaRequest::Ownership(*id));
-                cx.send(*node, ask);
+                cx.send(*node, message);
             }
         }
     }
@@ -321,7 +331,7 @@ impl Coordinator {
     /// ownership. `None` if there was nothing to do. Otherwise returns the vnodes whose ownership
     /// is new. This node's replica of them may lack the latest writes.
     pub(crate) fn advance_ownership(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
-        self.ownerships.ask_again(cx);
+        self.ownerships.retry_requests(cx);
         if self.ownerships.due.is_empty() {
             return None;
         }

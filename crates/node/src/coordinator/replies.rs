@@ -13,8 +13,8 @@ use quorate_ring::NodeId;
 use crate::api::{Event, Output, Overwrite};
 use crate::cluster::latency::RpcKind;
 use crate::context::{NodeContext, remaining_ms};
-use crate::coordinator::forward::state::Step;
-use crate::coordinator::request_log::words_of;
+use crate::coordinator::forward::state::ForwardAction;
+use crate::coordinator::request_log::reply_label;
 use crate::coordinator::write::relay;
 use crate::coordinator::{Coordinator, RequestKind};
 use crate::replica::{VnodeWrite, Written};
@@ -40,17 +40,12 @@ impl Coordinator {
     }
 
     /// This node's own replica has made the write. Sends it to the other replicas.
-    pub(crate) fn on_written(
-        &mut self,
-        cx: &mut NodeContext,
-        id: RequestId,
-        written: Vec<Written>,
-    ) {
+    pub(crate) fn replicate(&mut self, cx: &mut NodeContext, id: RequestId, written: Vec<Written>) {
         let now = cx.now;
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let (deadline, trace) = (state.accepted.deadline, state.accepted.trace);
+        let (deadline, trace) = (state.request_cx.deadline, state.request_cx.trace);
         let RequestKind::Write(write) = &mut state.kind else {
             return;
         };
@@ -59,9 +54,9 @@ impl Coordinator {
         }
         // From time to time, a write is a trial, which measures how long other regions take. All
         // replicas acknowledge it.
-        let is_trial = !write.is_local_read && cx.begin_trial(id, write.target.vnode);
+        let is_lag_probe = !write.is_local_read && cx.begin_lag_probe(id, write.target.vnode);
         // For the explanation, if the client asked for one. Of several keys, it shows the first.
-        let log = &mut state.accepted.explain_log;
+        let log = &mut state.request_cx.explain_log;
         let delta = log
             .as_ref()
             .and_then(|_| Record::decode(&written[0].delta).ok());
@@ -69,7 +64,7 @@ impl Coordinator {
         if let Some((log, delta)) = &mut log {
             log.sent(now, cx.config.me, delta);
             if write.target.policy.values.has_siblings {
-                log.left(&written[0].record, delta);
+                log.put_siblings(&written[0].record, delta);
             }
         }
         for (key, written) in write.keys.iter().zip(&written) {
@@ -87,13 +82,13 @@ impl Coordinator {
         }
         write.mark_written(written, cx.replica.wall_clock().now_ms);
         if write.is_local_read {
-            write.mark_asked(cx.config.me);
+            write.mark_sent(cx.config.me);
             return self.advance_write(cx, id);
         }
         let merge = Merge {
             vnode: write.target.vnode,
             changes: write.changes().expect("the write was just made"),
-            durable: write.terms.durable,
+            durable: write.requirements.durable,
             hint_for: None,
             route: Route::default(),
         };
@@ -112,18 +107,18 @@ impl Coordinator {
                 write.mark_relayed(*node, *relay);
             }
         }
-        let mut out_of_reach = Vec::new();
+        let mut unreachable = Vec::new();
         let me = cx.config.me;
-        write.mark_asked(me);
+        write.mark_sent(me);
         for replica in replicas.iter().filter(|s| s.node != me) {
             // The replicas behind a relay answer only if the relay is asked to answer.
             let mut receivers = relays.get(&replica.node).into_iter().flatten();
-            let is_awaited = write.terms.needs_answer_of(replica.node)
-                || receivers.any(|node| write.terms.needs_answer_of(*node));
+            let is_awaited = write.requirements.needs_ack_from(replica.node)
+                || receivers.any(|node| write.requirements.needs_ack_from(*node));
             if is_awaited {
-                write.mark_asked(replica.node);
+                write.mark_sent(replica.node);
             } else {
-                write.mark_asked_quietly(replica.node);
+                write.mark_sent_without_ack(replica.node);
             }
             if let Some(relay) = write.relay_of(replica.node) {
                 if let Some((log, delta)) = &mut log {
@@ -139,7 +134,7 @@ impl Coordinator {
                 let merge = Merge {
                     route: Route {
                         may_wait: !is_awaited,
-                        quiet: !is_awaited && !is_trial,
+                        quiet: !is_awaited && !is_lag_probe,
                         pass_on: relays.remove(&replica.node).unwrap_or_default(),
                         coordinator: None,
                     },
@@ -165,18 +160,18 @@ impl Coordinator {
                 }
             } else {
                 write.mark_failed(replica.node);
-                out_of_reach.push(replica.node);
+                unreachable.push(replica.node);
                 if let Some((log, _)) = &mut log {
-                    log.out_of_reach(now, replica.node);
+                    log.unreachable(now, replica.node);
                 }
             }
         }
         let target = write.target.clone();
         write.mark_dead_as_failed(&target);
-        for node in out_of_reach {
+        for node in unreachable {
             self.request_hint(cx, id, node);
         }
-        self.watch_relays(cx, id);
+        self.set_relay_timer(cx, id);
         self.advance_write(cx, id);
     }
 
@@ -206,7 +201,7 @@ impl Coordinator {
         if forward.is_at(from) {
             let won = forward.is_won_by(from);
             let step = forward.answered(from, given);
-            if won && matches!(step, Step::Answer(_)) {
+            if won && matches!(step, ForwardAction::Answer(_)) {
                 cx.emit(Event::HedgeWon);
             }
             self.log_reply(cx, id, from, "answer");
@@ -215,11 +210,16 @@ impl Coordinator {
     }
 
     /// Does the next step of a forwarded request.
-    pub(crate) fn advance_forward(&mut self, cx: &mut NodeContext, id: RequestId, step: Step) {
+    pub(crate) fn advance_forward(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        step: ForwardAction,
+    ) {
         match step {
-            Step::Answer(answer) => self.finish(cx, id, answer),
-            Step::KeepWaiting => {}
-            Step::TryNext => {
+            ForwardAction::Answer(answer) => self.finish(cx, id, answer),
+            ForwardAction::KeepWaiting => {}
+            ForwardAction::TryNext => {
                 if self.send_to_next_coordinator(cx, id) {
                     cx.emit(Event::ForwardedAgain);
                 }
@@ -229,7 +229,7 @@ impl Coordinator {
 
     /// If a request failed because too few replicas answered, adds to the answer in which regions
     /// they are missing.
-    pub(crate) fn add_silent_regions(
+    pub(crate) fn add_unresponsive_regions(
         &self,
         cx: &NodeContext,
         request: &RequestKind,
@@ -273,7 +273,7 @@ impl Coordinator {
     ) {
         let now = cx.now;
         if let ReplicaReply::NotPassedOn(nodes) = reply {
-            return self.send_past_relay(cx, message_id, nodes);
+            return self.send_directly(cx, message_id, nodes);
         }
         let (id, repeats) = match self.follow_ups.remove(&message_id) {
             Some(follow_up) => follow_up,
@@ -285,15 +285,15 @@ impl Coordinator {
         if self.repairs.answered(id, from) {
             return;
         }
-        cx.on_trial_reply(from, message_id, &reply);
+        cx.on_lag_probe_reply(from, message_id, &reply);
         if let Some(peer) = cx.peers.get_mut(&from) {
             peer.stats.replied(now, message_id, &reply);
         }
-        self.log_reply(cx, id, from, words_of(&reply));
+        self.log_reply(cx, id, from, reply_label(&reply));
         let Some(state) = self.requests.get_mut(&id) else {
             return; // The request has ended, or this is the reply to a probe.
         };
-        if let Some(log) = &mut state.accepted.explain_log {
+        if let Some(log) = &mut state.request_cx.explain_log {
             log.replied(now, from, &reply);
         }
         match &mut state.kind {
@@ -326,15 +326,15 @@ impl Coordinator {
             }
             RequestKind::Read(read) => {
                 match reply {
-                    ReplicaReply::Digest(digest) => read.digest(from, Digest(digest)),
+                    ReplicaReply::Digest(digest) => read.on_digest(from, Digest(digest)),
                     ReplicaReply::Record(bytes) => match decode_reply(&bytes) {
-                        Ok(record) => read.record(from, record, DotSet::new(), repeats),
+                        Ok(record) => read.on_record(from, record, DotSet::new(), repeats),
                         Err(_) => read.lost(from),
                     },
                     ReplicaReply::Incomplete { record, removed } => {
                         match decode_reply(&record).and_then(|r| Ok((r, DotSet::decode(&removed)?)))
                         {
-                            Ok((record, removed)) => read.record(from, record, removed, repeats),
+                            Ok((record, removed)) => read.on_record(from, record, removed, repeats),
                             Err(_) => read.lost(from),
                         }
                     }
@@ -360,7 +360,7 @@ impl Coordinator {
             }
             RequestKind::Status(status) => {
                 match reply {
-                    ReplicaReply::Status(told) => status.told(from, *told),
+                    ReplicaReply::Status(reported) => status.on_status(from, *reported),
                     _ => status.lost(from),
                 }
                 self.advance_status(cx, id);
@@ -369,7 +369,7 @@ impl Coordinator {
             RequestKind::Apply
             | RequestKind::Forward(_)
             | RequestKind::Repair(_)
-            | RequestKind::Prepare(_)
+            | RequestKind::PreRead(_)
             | RequestKind::Consensus(_)
             | RequestKind::Waiting(_) => {}
         }
@@ -397,7 +397,7 @@ impl Coordinator {
             let Some(state) = self.requests.get_mut(&id) else {
                 continue;
             };
-            if let Some(log) = &mut state.accepted.explain_log {
+            if let Some(log) = &mut state.request_cx.explain_log {
                 log.lost(now, node);
             }
             match &mut state.kind {
@@ -408,7 +408,7 @@ impl Coordinator {
                     if lacks_write {
                         self.request_hint(cx, id, node);
                     }
-                    self.send_past_relay(cx, id, relayed);
+                    self.send_directly(cx, id, relayed);
                 }
                 RequestKind::Read(read) => {
                     if read.awaits(node) {
@@ -434,7 +434,7 @@ impl Coordinator {
                 // The reads before a write notice the loss themselves.
                 RequestKind::Apply
                 | RequestKind::Forward(_)
-                | RequestKind::Prepare(_)
+                | RequestKind::PreRead(_)
                 | RequestKind::Consensus(_)
                 | RequestKind::Waiting(_) => {}
             }

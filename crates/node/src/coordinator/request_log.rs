@@ -7,7 +7,7 @@ use quorate_ring::NodeId;
 
 use crate::api::{Output, OwnReplicaStep, SlowRequest};
 use crate::context::NodeContext;
-use crate::coordinator::{Accepted, Coordinator, RequestKind, RequestState};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind, RequestState};
 
 impl Coordinator {
     /// Records that a node has replied to a message of a request.
@@ -23,26 +23,30 @@ impl Coordinator {
             return;
         };
         if request_log.slower_than.is_some() {
-            state.heard.push((from, cx.now));
+            state.replies.push((from, cx.now));
         }
         if request_log.own_replica && from == cx.config.me {
-            report_own_replica(cx, &state.accepted, what);
+            report_own_replica(cx, &state.request_cx, what);
         }
     }
 
     /// Reports the end of a request. If the request was slow, the report still lacks its answer,
     /// which is not known yet.
-    pub(crate) fn closing_log(&self, cx: &mut NodeContext, state: &RequestState) -> ClosingLog {
+    pub(crate) fn slow_log_entry(
+        &self,
+        cx: &mut NodeContext,
+        state: &RequestState,
+    ) -> SlowLogEntry {
         if self.request_log.own_replica && awaits_own_copy(&state.kind, cx.config.me) {
-            report_own_replica(cx, &state.accepted, "not on disk yet");
+            report_own_replica(cx, &state.request_cx, "not on disk yet");
         }
-        let Accepted { began, trace, .. } = state.accepted;
+        let RequestContext { began, trace, .. } = state.request_cx;
         let took = cx.now.since(began);
         let slower_than = self.request_log.slower_than;
         let is_slow = slower_than.is_some_and(|least| took >= least);
         let about = about(&state.kind).filter(|_| is_slow);
-        ClosingLog(about.map(|(operation, bucket, key)| {
-            let heard = state.heard.iter();
+        SlowLogEntry(about.map(|(operation, bucket, key)| {
+            let replies = state.replies.iter();
             Box::new(SlowRequest {
                 trace_id: trace.map(|trace| trace.trace_id),
                 operation,
@@ -52,19 +56,19 @@ impl Coordinator {
                 outcome: "",
                 took,
                 forwarded: matches!(state.kind, RequestKind::Forward(_)),
-                replicas: heard.map(|(node, at)| (*node, at.since(began))).collect(),
+                replicas: replies.map(|(node, at)| (*node, at.since(began))).collect(),
                 silent: silent(state),
             })
         }))
     }
 }
 
-fn report_own_replica(cx: &mut NodeContext, accepted: &Accepted, what: &'static str) {
-    if let Some(trace) = accepted.trace {
+fn report_own_replica(cx: &mut NodeContext, request_cx: &RequestContext, what: &'static str) {
+    if let Some(trace) = request_cx.trace {
         cx.output(Output::OwnReplica(OwnReplicaStep {
             trace,
             what,
-            after: cx.now.since(accepted.began),
+            after: cx.now.since(request_cx.began),
         }));
     }
 }
@@ -81,20 +85,20 @@ fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
 
 /// The nodes that were asked for an answer and have not sent one.
 fn silent(state: &RequestState) -> Vec<NodeId> {
-    let mut asked = match &state.kind {
-        RequestKind::Write(write) => write.asked(),
-        RequestKind::Read(read) => read.asked(),
-        RequestKind::Forward(forward) => forward.asked(),
+    let mut contacted = match &state.kind {
+        RequestKind::Write(write) => write.contacted(),
+        RequestKind::Read(read) => read.contacted(),
+        RequestKind::Forward(forward) => forward.contacted(),
         _ => Vec::new(),
     };
-    asked.retain(|node| state.heard.iter().all(|(heard, _)| heard != node));
-    asked
+    contacted.retain(|node| state.replies.iter().all(|(replies, _)| replies != node));
+    contacted
 }
 
 /// The report of a slow request that has ended. Most requests have none.
-pub(crate) struct ClosingLog(Option<Box<SlowRequest>>);
+pub(crate) struct SlowLogEntry(Option<Box<SlowRequest>>);
 
-impl ClosingLog {
+impl SlowLogEntry {
     /// Sends the report, with the outcome of the request.
     pub(crate) fn report(self, answer: &Answer, cx: &mut NodeContext) {
         if let Some(mut slow) = self.0 {
@@ -113,8 +117,8 @@ fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
         }
         RequestKind::Read(read) => {
             // The write is the request of the client, not the read before it.
-            let is_own = read.purpose.belongs_to().is_none();
-            is_own.then_some(("get", &read.target.bucket, &read.target.key))
+            let is_system_bucket = read.purpose.parent_write().is_none();
+            is_system_bucket.then_some(("get", &read.target.bucket, &read.target.key))
         }
         RequestKind::Forward(forward) => {
             let (bucket, key) = forward.request.target()?;
@@ -128,9 +132,9 @@ fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
             let (bucket, key) = state.request.target()?;
             Some((state.request.name(), bucket, key))
         }
-        RequestKind::Prepare(state) => {
-            let target = state.writing.target();
-            Some((state.writing.operation, &target.bucket, &target.key))
+        RequestKind::PreRead(state) => {
+            let target = state.write_plan.target();
+            Some((state.write_plan.operation, &target.bucket, &target.key))
         }
         RequestKind::Change(change) => Some(("bucket", &change.bucket, "")),
         RequestKind::Status(_)
@@ -142,7 +146,7 @@ fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
 
 /// The content of a replica's reply, in a few words, for logs and traces.
 #[must_use]
-pub fn words_of(reply: &ReplicaReply) -> &'static str {
+pub fn reply_label(reply: &ReplicaReply) -> &'static str {
     match reply {
         ReplicaReply::Merged { synced: true } => "taken and synced",
         ReplicaReply::Merged { synced: false } => "taken",

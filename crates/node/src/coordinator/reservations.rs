@@ -17,7 +17,7 @@ use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::waiting::Stage;
-use crate::coordinator::{Accepted, Coordinator, Timer};
+use crate::coordinator::{Coordinator, RequestContext, Timer};
 use crate::time::Time;
 
 /// The longest reservation within a region. It is enough for a read, for scripts of 50 ms, and for
@@ -53,7 +53,7 @@ pub(crate) struct Reservation {
 
 /// Whether an exclusive request may begin.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum ReservationDecision {
     Granted,
     /// It may begin, and then releases the reservation with this timer.
     Releases(RequestId),
@@ -87,14 +87,14 @@ impl Coordinator {
         target: &Target,
         request: &Request,
         deadline: Time,
-    ) -> Access {
+    ) -> ReservationDecision {
         let options = request.options().copied().unwrap_or_default();
         let (number, only_reads) = (
             options.reservation,
             !request.is_write() && !options.before_write,
         );
         if only_reads || (number.is_none() && self.reservations.is_empty()) {
-            return Access::Granted;
+            return ReservationDecision::Granted;
         }
         let group = group_of(target);
         if let Some(held) = self.reservations.get(&group) {
@@ -110,11 +110,11 @@ impl Coordinator {
                     <= cx.config.limits.requests_bytes_max / 4;
             let is_holder = number == Some(held.number);
             return if is_holder && request.is_write() {
-                Access::Releases(held.timer.1)
+                ReservationDecision::Releases(held.timer.1)
             } else if !is_holder && has_time && has_room {
-                Access::Blocked
+                ReservationDecision::Blocked
             } else {
-                Access::Granted
+                ReservationDecision::Granted
             };
         }
         // Writes that wait for ownership may already have waited for a reservation. A new one would
@@ -135,19 +135,19 @@ impl Coordinator {
             };
             self.reservations.insert(group, reservation);
         }
-        Access::Granted
+        ReservationDecision::Granted
     }
 
-    /// Queues a request that is [`Access::Blocked`].
+    /// Queues a request that is [`ReservationDecision::Blocked`].
     pub(crate) fn wait_for_reservation(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         header: Header,
         request: Request,
         target: &Target,
     ) {
-        let id = self.wait(cx, accepted, header, request, Stage::Reservation);
+        let id = self.wait(cx, request_cx, header, request, Stage::Reservation);
         let held = self.reservations.get_mut(&group_of(target));
         held.expect("the request is blocked").waiting.push(id);
     }

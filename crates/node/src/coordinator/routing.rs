@@ -13,15 +13,17 @@ use crate::cluster::target::Target;
 use crate::context::lifecycle::permission_to_coordinate;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::forward::candidates::{Routing, candidates};
+use crate::coordinator::forward::candidates::{RoutingConstraints, candidates};
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::locality::{Locality, origin_of};
 use crate::coordinator::ownership::ownership_of;
-use crate::coordinator::reservations::Access;
-use crate::coordinator::terms::Terms;
-use crate::coordinator::waiting::{Stage, Waiting, wait_for_disk};
-use crate::coordinator::write::plan::{Decoded, Exclusive, decode_operations, purpose_of};
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::reservations::ReservationDecision;
+use crate::coordinator::waiting::{Stage, WaitingRequest, wait_for_disk};
+use crate::coordinator::write::plan::{
+    DecodedOperations, Exclusive, decode_operations, purpose_of,
+};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::permissions::Permission;
 use crate::replica::session::Session;
 
@@ -50,8 +52,8 @@ impl Coordinator {
             cx.answer(reply_to, Answer::Layouts(Box::new(told)));
             return Ok(());
         }
-        let accepted = self.validate(cx, reply_to, &header, &request)?;
-        self.route(cx, accepted, header, request, Stage::Validation)
+        let request_cx = self.validate(cx, reply_to, &header, &request)?;
+        self.route(cx, request_cx, header, request, Stage::Validation)
     }
 
     /// Answers a request that could not begin.
@@ -67,34 +69,38 @@ impl Coordinator {
     /// Routes a request whose wait has ended. Another node may be its coordinator by now.
     pub(crate) fn resume(&mut self, cx: &mut NodeContext, id: RequestId) {
         if self.deadline_of(id).is_some_and(|at| at <= cx.now) {
-            return self.finish(cx, id, Waiting::timeout());
+            return self.finish(cx, id, WaitingRequest::timeout());
         }
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (mut accepted, RequestKind::Waiting(waiting)) = (state.accepted, state.kind) else {
+        let (mut request_cx, RequestKind::Waiting(waiting)) = (state.request_cx, state.kind) else {
             unreachable!("only a waiting request is resumed");
         };
-        let Waiting {
+        let WaitingRequest {
             stage,
             header,
             request,
         } = *waiting;
         if matches!(stage, Stage::Forwarding | Stage::Reservation) {
             // Hedges and escalations count from here, because no replica has caused this wait.
-            accepted.began = cx.now;
+            request_cx.began = cx.now;
         }
-        let reply_to = accepted.reply_to;
-        if let Err(refusal) = self.route(cx, accepted, header, request, stage) {
+        let reply_to = request_cx.reply_to;
+        if let Err(refusal) = self.route(cx, request_cx, header, request, stage) {
             Self::refuse(cx, reply_to, refusal);
         }
     }
 
     /// Passes the parked writes on to other replicas, because the disk hangs. If another node has
     /// forwarded a write, that node chooses the next coordinator.
-    pub(crate) fn pass_on_parked_writes(&mut self, cx: &mut NodeContext) {
+    pub(crate) fn reroute_parked_writes(&mut self, cx: &mut NodeContext) {
         for id in cx.parked.take_writes() {
-            match self.requests.get(&id).map(|state| state.accepted.reply_to) {
+            match self
+                .requests
+                .get(&id)
+                .map(|state| state.request_cx.reply_to)
+            {
                 Some(ReplyTo::Node(..)) => {
                     let refusal = Refusal::ReadFailed("reads of the disk hang".to_owned());
                     self.finish(cx, id, Answer::Refused(refusal));
@@ -115,34 +121,34 @@ impl Coordinator {
     fn route(
         &mut self,
         cx: &mut NodeContext,
-        mut accepted: Accepted,
+        mut request_cx: RequestContext,
         header: Header,
         request: Request,
         passed: Stage,
     ) -> Result<(), Refusal> {
         let Some((bucket, key)) = request.target() else {
-            return self.serve(cx, accepted, request);
+            return self.serve(cx, request_cx, request);
         };
         let mut target = cx.target(bucket, key);
         target.policy.placement.check_readable(bucket)?;
         let (operations, exclusive) = decode(&request, &target)?;
-        target.origin = origin_of(accepted.reply_to, exclusive, &target);
-        let routing = Routing {
+        target.origin = origin_of(request_cx.reply_to, exclusive, &target);
+        let routing = RoutingConstraints {
             exclusive,
             locality: Locality::of(cx, &request, &operations, exclusive, &target),
         };
         let session = match &header.session {
-            Some(told) => Some(Arc::new(self.session(cx, &target, told)?)),
+            Some(told) => Some(Arc::new(self.decode_session(cx, &target, told)?)),
             None => None,
         };
 
-        let reply_to = accepted.reply_to;
+        let reply_to = request_cx.reply_to;
         let is_replica = match destination(cx, reply_to, &header, &request, routing, &target)? {
             Destination::Replica => true,
             Destination::Fallback => false,
             Destination::Forward(candidates) => {
                 let forward = ForwardState::new(header, request, routing, candidates);
-                return self.forward(cx, accepted, forward);
+                return self.forward(cx, request_cx, forward);
             }
         };
 
@@ -158,13 +164,13 @@ impl Coordinator {
         if matches!(passed, Stage::Validation | Stage::Forwarding)
             && let Some(wait) = wait_for_disk(cx, &target, &request, &operations)
         {
-            return self.park_write(cx, accepted, header, request, wait);
+            return self.park_write(cx, request_cx, header, request, wait);
         }
         if !is_replica {
             cx.emit(Event::FallbackCoordinated);
         }
         let Some(exclusive) = exclusive.filter(|_| is_replica) else {
-            return self.coordinate(cx, accepted, target, session, request, operations);
+            return self.coordinate(cx, request_cx, target, session, request, operations);
         };
 
         if !is_linearizable && !target.policy.local_conditions {
@@ -173,22 +179,22 @@ impl Coordinator {
         let ownership = (request.is_write() || is_linearizable).then(|| ownership_of(&target));
         if let Some(ownership) = ownership
             && passed != Stage::Ownership(ownership)
-            && !self.ownerships.may_begin_at_once(ownership)
+            && !self.ownerships.is_held_uncontended(ownership)
         {
             check_may_own(cx, &target, exclusive)?;
-            self.wait(cx, accepted, header, request, Stage::Ownership(ownership));
+            self.wait(cx, request_cx, header, request, Stage::Ownership(ownership));
             return Ok(());
         }
 
-        let access = self.reserve(cx, &target, &request, accepted.deadline);
-        if access == Access::Blocked {
-            self.wait_for_reservation(cx, accepted, header, request, &target);
+        let access = self.reserve(cx, &target, &request, request_cx.deadline);
+        if access == ReservationDecision::Blocked {
+            self.wait_for_reservation(cx, request_cx, header, request, &target);
             return Ok(());
         }
 
-        accepted.ownership = ownership;
-        let begun = self.coordinate(cx, accepted, target, session, request, operations);
-        if let Access::Releases(reservation) = access {
+        request_cx.ownership = ownership;
+        let begun = self.coordinate(cx, request_cx, target, session, request, operations);
+        if let ReservationDecision::Releases(reservation) = access {
             self.end_reservation(cx, reservation);
         }
         begun
@@ -198,7 +204,7 @@ impl Coordinator {
     fn serve(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         request: Request,
     ) -> Result<(), Refusal> {
         cx.check(match &request {
@@ -208,14 +214,14 @@ impl Coordinator {
             _ => Permission::Coordinate,
         })?;
         match request {
-            Request::Bucket(request) => self.on_bucket_request(cx, accepted, request),
+            Request::Bucket(request) => self.on_bucket_request(cx, request_cx, request),
             Request::Buckets => {
                 let buckets = Answer::Buckets(cx.buckets.in_use(&cx.layouts));
-                cx.answer(accepted.reply_to, buckets);
+                cx.answer(request_cx.reply_to, buckets);
                 Ok(())
             }
-            Request::List(list) => self.begin_list(cx, accepted, list, None),
-            Request::Repair(repair) => self.begin_repair(cx, accepted, repair),
+            Request::List(list) => self.begin_list(cx, request_cx, list, None),
+            Request::Repair(repair) => self.begin_repair(cx, request_cx, repair),
             Request::Write(_)
             | Request::Get(_)
             | Request::Describe
@@ -236,43 +242,45 @@ impl Coordinator {
     fn coordinate(
         &mut self,
         cx: &mut NodeContext,
-        mut accepted: Accepted,
+        mut request_cx: RequestContext,
         target: Target,
         session: Option<Arc<Session>>,
         request: Request,
-        operations: Decoded,
+        operations: DecodedOperations,
     ) -> Result<(), Refusal> {
         let explains = request.explains();
         if explains {
-            let mut log = ExplainLog::of_request(cx, accepted.began, &target, &request);
-            if let Some(waited) = accepted.disk_wait {
+            let mut log = ExplainLog::of_request(cx, request_cx.began, &target, &request);
+            if let Some(waited) = request_cx.disk_wait {
                 log.waited_for_disk(cx.now, cx.config.me, waited);
             }
-            accepted.explain_log = Some(Box::new(log));
+            request_cx.explain_log = Some(Box::new(log));
         }
-        let on_refusal = explains.then(|| accepted.clone());
+        let on_refusal = explains.then(|| request_cx.clone());
         let begun = match request {
             _ if target.policy.is_linearizable() => {
-                self.begin_consensus(cx, accepted, target, session.is_some(), request)
+                self.begin_consensus(cx, request_cx, target, session.is_some(), request)
             }
             Request::Get(get) => {
-                let needed = Terms::new(&target, &get.options, session.as_ref()).read();
-                needed.and_then(|needed| {
+                let requirements =
+                    QuorumRequirements::new(&target, &get.options, session.as_ref()).read();
+                requirements.and_then(|requirements| {
                     let purpose = purpose_of(&get, &target)?;
-                    self.read(cx, accepted, target, needed, purpose).map(drop)
+                    self.read(cx, request_cx, target, requirements, purpose)
+                        .map(drop)
                 })
             }
             Request::Write(write) => {
-                self.begin_write(cx, accepted, target, session, write, operations)
+                self.begin_write(cx, request_cx, target, session, write, operations)
             }
             other => unreachable!("{} is not about a key", other.name()),
         };
         match (begun, on_refusal) {
-            (Err(refusal), Some(accepted)) => {
+            (Err(refusal), Some(request_cx)) => {
                 if matches!(refusal, Refusal::Unavailable { .. }) {
                     cx.emit(Event::Unavailable);
                 }
-                self.send_answer(cx, accepted, Answer::Refused(refusal));
+                self.send_answer(cx, request_cx, Answer::Refused(refusal));
                 Ok(())
             }
             (begun, _) => begun,
@@ -286,7 +294,7 @@ fn destination(
     reply_to: ReplyTo,
     header: &Header,
     request: &Request,
-    routing: Routing,
+    routing: RoutingConstraints,
     target: &Target,
 ) -> Result<Destination, Refusal> {
     let (me, policy) = (cx.config.me, &target.policy);
@@ -323,7 +331,10 @@ fn destination(
 }
 
 /// Decodes the operations of a request, and finds out whether it is exclusive.
-fn decode(request: &Request, target: &Target) -> Result<(Decoded, Option<Exclusive>), Refusal> {
+fn decode(
+    request: &Request,
+    target: &Target,
+) -> Result<(DecodedOperations, Option<Exclusive>), Refusal> {
     Ok(match request {
         Request::Write(write) => {
             let operations = decode_operations(write)?;
@@ -332,10 +343,12 @@ fn decode(request: &Request, target: &Target) -> Result<(Decoded, Option<Exclusi
         }
         // It goes to the node that will make the write, which may add data.
         Request::Get(get) if get.options.before_write => {
-            (Decoded::new(), Some(Exclusive { adds: true }))
+            (DecodedOperations::new(), Some(Exclusive { adds: true }))
         }
-        _ if target.policy.is_linearizable() => (Decoded::new(), Some(Exclusive { adds: false })),
-        _ => (Decoded::new(), None),
+        _ if target.policy.is_linearizable() => {
+            (DecodedOperations::new(), Some(Exclusive { adds: false }))
+        }
+        _ => (DecodedOperations::new(), None),
     })
 }
 

@@ -31,14 +31,14 @@ impl Coordinator {
     /// A refusal, if the session was altered, belongs to another key, or names a later generation
     /// of the bucket than this node knows. In the last case, this node also asks the other nodes
     /// for their bucket tables.
-    pub(crate) fn session(
+    pub(crate) fn decode_session(
         &mut self,
         cx: &mut NodeContext,
         target: &Target,
-        told: &[Bytes],
+        tokens: &[Bytes],
     ) -> Result<Session, Refusal> {
         let mut session = Session::default();
-        for sealed in told {
+        for sealed in tokens {
             let mut reader = Reader::new(sealed);
             let generation = reader.varint().map_err(bad)?;
             let sealed = &sealed[sealed.len() - reader.remaining()..];

@@ -25,14 +25,14 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo};
-use crate::coordinator::read::begin::allow_fallbacks;
-use crate::coordinator::read::state::Ask;
-use crate::coordinator::terms::ReadTerms;
-use crate::coordinator::waiting::Waiting;
-use crate::coordinator::write::prepare::{Found, KeyRead};
+use crate::coordinator::read::get::allow_fallbacks;
+use crate::coordinator::read::state::ReplicaQuery;
+use crate::coordinator::requirements::ReadRequirements;
+use crate::coordinator::waiting::WaitingRequest;
+use crate::coordinator::write::pre_read::{KeyRead, KeyReadResult};
 use crate::coordinator::write::sloppy::explain_fallback;
 use crate::coordinator::{
-    Accepted, BucketCheck, Coordinator, RequestKind, RequestState, Subrequest, Timer,
+    BucketCheck, Coordinator, RequestContext, RequestKind, RequestState, Subrequest, Timer,
 };
 use crate::time::Time;
 
@@ -50,24 +50,24 @@ impl Coordinator {
             let RequestKind::Read(read) = &mut state.kind else {
                 return;
             };
-            let asks = read.next(now);
-            if asks.is_empty() {
+            let queries = read.next(now);
+            if queries.is_empty() {
                 break;
             }
-            let fallbacks = asks
+            let fallbacks = queries
                 .iter()
-                .filter_map(|ask| Some((ask.node, ask.in_place_of?)));
+                .filter_map(|query| Some((query.node, query.in_place_of?)));
             for (fallback, primary) in fallbacks {
                 cx.emit(Event::FallbackRead);
-                if let Some(log) = &mut state.accepted.explain_log {
+                if let Some(log) = &mut state.request_cx.explain_log {
                     explain_fallback(&cx.layouts, log, fallback, primary);
                 }
             }
-            if let Some(log) = &mut state.accepted.explain_log {
-                log.asked(now, &asks);
+            if let Some(log) = &mut state.request_cx.explain_log {
+                log.queried(now, &queries);
             }
-            let (deadline, target) = (state.accepted.deadline, read.target.clone());
-            self.send_asks(cx, id, deadline, &target, asks);
+            let (deadline, target) = (state.request_cx.deadline, read.target.clone());
+            self.send_queries(cx, id, deadline, &target, queries);
         }
         let replaces_recovering = self.replaces_recovering(cx, id);
         let Some(read) = self.read_state_mut(id) else {
@@ -75,13 +75,13 @@ impl Coordinator {
         };
         match read.quorum_state() {
             QuorumState::Pending => {}
-            QuorumState::Unreachable if read.needs_fallbacks_after_all(replaces_recovering) => {
+            QuorumState::Unreachable if read.should_enable_fallbacks(replaces_recovering) => {
                 allow_fallbacks(cx, read);
                 self.advance_read(cx, id);
             }
             QuorumState::Unreachable => {
-                let answer = read.without_quorum(QuorumFailure::Unreachable);
-                if !self.read_again(cx, id) && !self.awaits_reconnect(cx, id) {
+                let answer = read.quorum_failure(QuorumFailure::Unreachable);
+                if !self.retry_read(cx, id) && !self.awaits_reconnect(cx, id) {
                     self.finish(cx, id, answer);
                 }
             }
@@ -95,43 +95,48 @@ impl Coordinator {
     /// primaries.
     fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
         let refused = self.read_state(id).filter(|read| read.refusal.is_some());
-        let write = refused.and_then(|read| self.prepare_state(read.purpose.belongs_to()?));
-        write.is_some_and(|write| write.writing.keys.iter().all(|key| !key.plan.needs_primary))
-            && !cx.is_starting()
+        let write = refused.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
+        write.is_some_and(|write| {
+            write
+                .write_plan
+                .keys
+                .iter()
+                .all(|key| !key.plan.needs_primary)
+        }) && !cx.is_starting()
     }
 
     /// Sends the messages of a read to replicas.
-    pub(crate) fn send_asks(
+    pub(crate) fn send_queries(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
         deadline: Time,
         target: &Target,
-        asks: Vec<Ask>,
+        queries: Vec<ReplicaQuery>,
     ) {
         let now = cx.now;
-        let trace = self.requests.get(&id).and_then(|c| c.accepted.trace);
-        let needed = self.read_state(id).map(|read| &read.needed);
-        let strict = needed.is_some_and(ReadTerms::is_strict);
-        let session = needed.and_then(|needed| needed.session.as_deref());
+        let trace = self.requests.get(&id).and_then(|c| c.request_cx.trace);
+        let requirements = self.read_state(id).map(|read| &read.requirements);
+        let strict = requirements.is_some_and(ReadRequirements::is_strict);
+        let session = requirements.and_then(|requirements| requirements.session.as_deref());
         let seen = session.map_or_else(DotSet::new, |session| session.shown.clone());
-        for ask in asks {
-            let mut known_dots = ask.hinted_dots;
+        for query in queries {
+            let mut known_dots = query.hinted_dots;
             known_dots.join(&seen);
             let request = ReplicaRequest::Read(Read {
                 vnode: target.vnode,
                 bucket: target.id,
                 key: target.key_bytes(),
-                digest_only: ask.digest_only,
+                digest_only: query.digest_only,
                 strict,
-                hinted: ask.in_place_of.is_some(),
+                hinted: query.in_place_of.is_some(),
                 known_dots: if known_dots.is_empty() {
                     Bytes::new()
                 } else {
                     known_dots.encode()
                 },
             });
-            let message_id = match ask.repeats {
+            let message_id = match query.repeats {
                 0 => id,
                 repeats => {
                     cx.emit(Event::AskedAgain);
@@ -140,22 +145,22 @@ impl Coordinator {
                     message_id
                 }
             };
-            if ask.node == cx.config.me {
+            if query.node == cx.config.me {
                 cx.enqueue(Local::Ask(message_id, request));
-            } else if cx.is_up(ask.node) {
-                cx.note_asked(ask.node, message_id, RpcKind::Read);
+            } else if cx.is_up(query.node) {
+                cx.note_asked(query.node, message_id, RpcKind::Read);
                 let header = Header {
                     layout_version: cx.layouts.reading().version(),
                     trace,
                     ..cx.header(deadline)
                 };
-                cx.send(ask.node, Message::Replica(message_id, header, request));
+                cx.send(query.node, Message::Replica(message_id, header, request));
             } else if let Some(state) = self.requests.get_mut(&id) {
                 if let RequestKind::Read(read) = &mut state.kind {
-                    read.on_disconnect(ask.node);
+                    read.on_disconnect(query.node);
                 }
-                if let Some(log) = &mut state.accepted.explain_log {
-                    log.lost(now, ask.node);
+                if let Some(log) = &mut state.request_cx.explain_log {
+                    log.lost(now, query.node);
                 }
             }
         }
@@ -167,15 +172,15 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let closing_log = self.closing_log(cx, &state);
+        let slow_log_entry = self.slow_log_entry(cx, &state);
         let RequestKind::Read(read) = state.kind else {
             return;
         };
-        let mut accepted = state.accepted;
+        let mut request_cx = state.request_cx;
         if read.hedge_won() {
             cx.emit(Event::HedgeWon);
         }
-        if read.asked_for_session() {
+        if read.escalated_for_session() {
             cx.emit(Event::ReadForSession);
         }
         let mut outcome = read.outcome();
@@ -183,7 +188,7 @@ impl Coordinator {
             cx.emit(Event::DigestMismatch);
         }
         let now_ms = cx.replica.wall_clock().now_ms;
-        let are_equal = outcome.repairs.is_empty();
+        let replicas_agree = outcome.repairs.is_empty();
         for (node, missing) in std::mem::take(&mut outcome.repairs) {
             let target = &read.target;
             let merge = Merge::new(
@@ -193,32 +198,32 @@ impl Coordinator {
                 missing.encode(),
             );
             let is_grouped = target.policy.grouping != quorate_crdt::Grouping::None;
-            let sent = self.send_read_repair(cx, node, merge, is_grouped, accepted.trace);
-            if let Some(log) = accepted.explain_log.as_mut().filter(|_| sent) {
+            let sent = self.send_read_repair(cx, node, merge, is_grouped, request_cx.trace);
+            if let Some(log) = request_cx.explain_log.as_mut().filter(|_| sent) {
                 log.repaired(cx.now, node, &missing);
             }
         }
-        let session = read.needed.session.as_deref();
+        let session = read.requirements.session.as_deref();
         let rules = read.target.policy.rules();
-        let log = accepted.explain_log.as_mut();
+        let log = request_cx.explain_log.as_mut();
         if let Some(log) = log.filter(|_| rules.properties().has_siblings) {
-            log.found(&outcome.record, now_ms);
+            log.read_siblings(&outcome.record, now_ms);
         }
         if outcome.record.expired(now_ms).next().is_some() {
             cx.emit(Event::ExpiredHidden);
         }
-        if let Some(of) = read.purpose.belongs_to() {
+        if let Some(of) = read.purpose.parent_write() {
             let record = outcome.record.into_owned();
             let read = KeyRead {
                 of,
                 read: id,
-                found: Ok(Found {
+                found: Ok(KeyReadResult {
                     record,
-                    are_equal,
+                    replicas_agree,
                     has_primary: read.has_primary(),
                     hint_holders: read.hint_holders().collect(),
                 }),
-                log: accepted.explain_log,
+                log: request_cx.explain_log,
             };
             return self.end_subrequest(cx, Subrequest::KeyRead(read));
         }
@@ -227,18 +232,23 @@ impl Coordinator {
         }
         let shown = self.answer_to_read(cx, &read, &outcome.record, now_ms);
         let mut answer = shown.map_or_else(Answer::Refused, Answer::from);
-        closing_log.report(&answer, cx);
+        slow_log_entry.report(&answer, cx);
         if let Some(session) = session.filter(|_| !matches!(answer, Answer::Refused(_))) {
             let session = read.session_after(session, &outcome.record, now_ms);
-            let options = &read.needed.options;
+            let options = &read.requirements.options;
             answer = self.wrap_in_session(cx, &read.target, options, &session, &answer);
         }
-        self.send_answer(cx, accepted, answer);
+        self.send_answer(cx, request_cx, answer);
     }
 
     /// Sends the answer of a request, with the explanation if the client asked for one.
-    pub(crate) fn send_answer(&mut self, cx: &mut NodeContext, accepted: Accepted, answer: Answer) {
-        let answer = match (accepted.explain_log, answer) {
+    pub(crate) fn send_answer(
+        &mut self,
+        cx: &mut NodeContext,
+        request_cx: RequestContext,
+        answer: Answer,
+    ) {
+        let answer = match (request_cx.explain_log, answer) {
             (None, answer) => answer,
             // This answer comes from another coordinator, which has already added its explanation.
             (Some(_), answer @ Answer::Explained(_)) => answer,
@@ -248,7 +258,7 @@ impl Coordinator {
                 Answer::Explained(Explained::new(&answer, explanation))
             }
         };
-        cx.answer(accepted.reply_to, answer);
+        cx.answer(request_cx.reply_to, answer);
     }
 
     /// Ends a write if it has enough acknowledgements, or can never get them.
@@ -260,7 +270,7 @@ impl Coordinator {
         // acknowledged. Otherwise this node could lose a value that a client has already seen. If
         // the own copy has failed, the answer shows no values.
         let me = cx.config.me;
-        let shows_values = write.terms.return_body && !write.has_failed(me);
+        let shows_values = write.requirements.return_body && !write.has_failed(me);
         let waits_for_own_copy = shows_values && write.stores_copy && !write.has_acknowledged(me);
         let mut targets = write.keys.iter().map(|key| &key.target);
         let is_dropped = targets.any(|t| cx.buckets.reject_stale(t.id, t.vnode.set).is_some());
@@ -271,7 +281,7 @@ impl Coordinator {
         };
         let answer = match (state, write.is_written()) {
             (QuorumState::Unreachable, _) => {
-                let answer = write.without_quorum(QuorumFailure::Unreachable);
+                let answer = write.quorum_failure(QuorumFailure::Unreachable);
                 return self.finish(cx, id, answer);
             }
             (QuorumState::Reached, _) if is_dropped => {
@@ -284,7 +294,10 @@ impl Coordinator {
             (QuorumState::Pending, _)
                 if write.prefers_primaries && write.fallbacks.nodes().next().is_some() =>
             {
-                let until = self.requests[&id].accepted.began.after(PRIMARIES_TIME_MAX);
+                let until = self.requests[&id]
+                    .request_cx
+                    .began
+                    .after(PRIMARIES_TIME_MAX);
                 self.timers.insert((until, id, Timer::Escalation));
                 return;
             }
@@ -304,11 +317,12 @@ impl Coordinator {
             self.follow_ups.retain(|_, (of, _)| *of != id);
         }
         self.bytes_in_flight -= state.kind.bytes();
-        self.ownerships.ended(id, &state.accepted, &state.kind);
+        self.ownerships
+            .on_request_ended(id, &state.request_cx, &state.kind);
         if let RequestKind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
-            if state.accepted.ownership.is_some() {
-                let until = state.accepted.began.after(PRIMARIES_TIME_MAX);
+            if state.request_cx.ownership.is_some() {
+                let until = state.request_cx.began.after(PRIMARIES_TIME_MAX);
                 self.timers.remove(&(until, id, Timer::Escalation));
             }
             if let Some(at) = write.resend_at {
@@ -316,15 +330,15 @@ impl Coordinator {
             }
         }
         self.timers
-            .remove(&(state.accepted.deadline, id, Timer::Deadline));
+            .remove(&(state.request_cx.deadline, id, Timer::Deadline));
         let limits = &cx.config.limits;
-        let list_escalates_at = state.accepted.began.after(limits.list_escalation_timeout);
+        let list_escalates_at = state.request_cx.began.after(limits.list_escalation_timeout);
         let timer = match &state.kind {
             RequestKind::Read(read) => read.timer,
             RequestKind::Forward(forward) => forward.timer,
             RequestKind::List(_) => Some((list_escalates_at, Timer::Escalation)),
             RequestKind::Write(write) => write.relays_due.map(|at| (at, Timer::Relay)),
-            RequestKind::Prepare(_)
+            RequestKind::PreRead(_)
             | RequestKind::Consensus(_)
             | RequestKind::Waiting(_)
             | RequestKind::Change(_)
@@ -343,7 +357,7 @@ impl Coordinator {
                 self.forget_scans(cx, list.take_scans());
                 Vec::new()
             }
-            RequestKind::Prepare(state) => state.reads().collect(),
+            RequestKind::PreRead(state) => state.reads().collect(),
             RequestKind::Consensus(state) => state.reads().collect(),
             _ => Vec::new(),
         };
@@ -357,15 +371,15 @@ impl Coordinator {
     /// part of another request, the answer goes to the other request instead.
     pub(crate) fn finish(&mut self, cx: &mut NodeContext, id: RequestId, mut answer: Answer) {
         if let Some(state) = self.remove_request(cx, id) {
-            self.add_silent_regions(cx, &state.kind, &mut answer);
+            self.add_unresponsive_regions(cx, &state.kind, &mut answer);
             if let RequestKind::Read(read) = &state.kind
-                && let Some(of) = read.purpose.belongs_to()
+                && let Some(of) = read.purpose.parent_write()
             {
                 let read = KeyRead {
                     of,
                     read: id,
                     found: Err(answer),
-                    log: state.accepted.explain_log,
+                    log: state.request_cx.explain_log,
                 };
                 return self.end_subrequest(cx, Subrequest::KeyRead(read));
             }
@@ -373,17 +387,17 @@ impl Coordinator {
                 && let Some(request) = &list.change
             {
                 let check = BucketCheck {
-                    accepted: state.accepted,
+                    request_cx: state.request_cx,
                     request: request.clone(),
                     found: answer,
                 };
                 return self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
             }
-            self.closing_log(cx, &state).report(&answer, cx);
+            self.slow_log_entry(cx, &state).report(&answer, cx);
             if matches!(answer, Answer::QuorumTimeout(QuorumTimeout { .. })) {
                 cx.emit(Event::QuorumTimeout);
             }
-            self.send_answer(cx, state.accepted, answer);
+            self.send_answer(cx, state.request_cx, answer);
         }
     }
 
@@ -401,11 +415,11 @@ impl Coordinator {
         let may_end = |state: &RequestState| match &state.kind {
             RequestKind::Write(_)
             | RequestKind::Forward(_)
-            | RequestKind::Prepare(_)
+            | RequestKind::PreRead(_)
             | RequestKind::Consensus(_)
             | RequestKind::Waiting(_) => true,
             // The reads before a write end with it.
-            RequestKind::Read(read) => read.purpose.belongs_to().is_none(),
+            RequestKind::Read(read) => read.purpose.parent_write().is_none(),
             RequestKind::List(list) => list.change.is_none(),
             RequestKind::Change(_)
             | RequestKind::Status(_)
@@ -414,7 +428,7 @@ impl Coordinator {
         };
         let requests = self.requests.iter();
         let abandoned =
-            requests.filter(|(_, state)| is_gone(state.accepted.reply_to) && may_end(state));
+            requests.filter(|(_, state)| is_gone(state.request_cx.reply_to) && may_end(state));
         let abandoned: Vec<RequestId> = abandoned.map(|(id, _)| *id).collect();
         let mut forwarded: BTreeMap<NodeId, Vec<RequestId>> = BTreeMap::new();
         for id in abandoned {
@@ -451,22 +465,24 @@ impl Coordinator {
         };
         match (timer, &mut state.kind) {
             (Timer::Deadline, RequestKind::Write(write)) => {
-                let answer = write.without_quorum(QuorumFailure::TimedOut);
+                let answer = write.quorum_failure(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Deadline, RequestKind::Waiting(_)) => self.finish(cx, id, Waiting::timeout()),
+            (Timer::Deadline, RequestKind::Waiting(_)) => {
+                self.finish(cx, id, WaitingRequest::timeout())
+            }
             // Its reads have the same deadline, and say which replicas have not answered.
-            (Timer::Deadline, RequestKind::Prepare(_)) => {}
+            (Timer::Deadline, RequestKind::PreRead(_)) => {}
             (Timer::Deadline, RequestKind::Consensus(state)) => {
-                let answer = state.without_quorum(QuorumFailure::TimedOut);
+                let answer = state.quorum_failure(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
             (Timer::Deadline, RequestKind::Read(read)) => {
-                let answer = read.without_quorum(QuorumFailure::TimedOut);
+                let answer = read.quorum_failure(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
             (Timer::Deadline, RequestKind::Change(change)) => {
-                let answer = change.without_quorum(QuorumFailure::TimedOut);
+                let answer = change.quorum_failure(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
             (Timer::Deadline, RequestKind::Status(_)) => self.finish_status(cx, id),
@@ -474,11 +490,11 @@ impl Coordinator {
             // `membership` answers this request.
             (Timer::Deadline, RequestKind::Apply) => {}
             (Timer::Deadline, RequestKind::Forward(forward)) => {
-                let answer = forward.without_quorum(QuorumFailure::TimedOut);
+                let answer = forward.quorum_failure(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
             (Timer::Deadline, RequestKind::List(list)) => {
-                let answer = list.without_quorum(QuorumFailure::TimedOut);
+                let answer = list.quorum_failure(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
             (Timer::Escalation, RequestKind::Write(write)) => {
@@ -487,23 +503,23 @@ impl Coordinator {
             }
             (Timer::Escalation, RequestKind::List(_)) => self.escalate_list(cx, id),
             (Timer::Escalation, RequestKind::Read(read)) => {
-                let asks = read.escalate(now);
-                if let Some(log) = &mut state.accepted.explain_log {
-                    log.asked(now, &asks);
+                let queries = read.escalate(now);
+                if let Some(log) = &mut state.request_cx.explain_log {
+                    log.queried(now, &queries);
                 }
-                if !asks.is_empty() {
+                if !queries.is_empty() {
                     cx.emit(Event::ReadEscalated);
                 }
-                let (deadline, target) = (state.accepted.deadline, read.target.clone());
-                self.send_asks(cx, id, deadline, &target, asks);
+                let (deadline, target) = (state.request_cx.deadline, read.target.clone());
+                self.send_queries(cx, id, deadline, &target, queries);
                 self.advance_read(cx, id);
             }
             (Timer::Reconnect, RequestKind::Read(read)) => {
-                let answer = read.without_quorum(QuorumFailure::Unreachable);
+                let answer = read.quorum_failure(QuorumFailure::Unreachable);
                 self.on_reconnect_timeout(cx, id, answer);
             }
             (Timer::Reconnect, RequestKind::Forward(forward)) => {
-                let answer = forward.without_quorum(QuorumFailure::Unreachable);
+                let answer = forward.quorum_failure(QuorumFailure::Unreachable);
                 self.on_reconnect_timeout(cx, id, answer);
             }
             (Timer::Hedge, RequestKind::Read(_)) => self.on_hedge(cx, id),

@@ -14,7 +14,7 @@ use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::parked::{Wait, Work};
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::replica::rows::prefetch::hint_rows;
 use crate::replica::rows::{KeyRef, leaves};
 use crate::time::Time;
@@ -23,7 +23,7 @@ use crate::time::Time;
 /// returns to an earlier stage only if its coordinator or owner has changed meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// The request is checked against all limits (`accept`).
+    /// The request is checked against all limits (`validation`).
     Validation,
     /// Other nodes are asked to coordinate (`forward`). The request returns if they refuse.
     Forwarding,
@@ -36,13 +36,13 @@ pub(crate) enum Stage {
 }
 
 /// A request that waits in a stage.
-pub(crate) struct Waiting {
+pub(crate) struct WaitingRequest {
     pub(crate) stage: Stage,
     pub(crate) header: Header,
     pub(crate) request: Request,
 }
 
-impl Waiting {
+impl WaitingRequest {
     /// The answer if the request still waits at its deadline.
     pub(crate) fn timeout() -> Answer {
         Answer::QuorumTimeout(QuorumTimeout {
@@ -95,9 +95,13 @@ pub(crate) fn wait_for_disk(
 
 /// Whether a write probably needs only the header of its record: it stores a large value, whatever
 /// the key has now. `operations` are its decoded operations.
-pub(crate) fn tries_header(cx: &NodeContext, asked: &KeyWrite, operations: &[Operation]) -> bool {
+pub(crate) fn tries_header(
+    cx: &NodeContext,
+    key_write: &KeyWrite,
+    operations: &[Operation],
+) -> bool {
     let is_blind_command = |one: &Operation| one.kind_of_command().is_some() && one.is_blind();
-    let bytes = match &asked.action {
+    let bytes = match &key_write.action {
         Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
         Action::Change(change) if operations.iter().all(is_blind_command) => {
             change.operations.iter().map(|one| one.len()).sum()
@@ -105,8 +109,10 @@ pub(crate) fn tries_header(cx: &NodeContext, asked: &KeyWrite, operations: &[Ope
         _ => 0,
     };
     // A put with an empty context keeps all values.
-    let keeps_values = (asked.context.as_ref()).is_some_and(|context| context.is_empty());
-    bytes >= cx.config.limits.header_value_bytes_min && asked.condition.is_none() && !keeps_values
+    let keeps_values = (key_write.context.as_ref()).is_some_and(|context| context.is_empty());
+    bytes >= cx.config.limits.header_value_bytes_min
+        && key_write.condition.is_none()
+        && !keeps_values
 }
 
 impl Coordinator {
@@ -115,18 +121,18 @@ impl Coordinator {
     pub(crate) fn wait(
         &mut self,
         cx: &mut NodeContext,
-        mut accepted: Accepted,
+        mut request_cx: RequestContext,
         header: Header,
         request: Request,
         stage: Stage,
     ) -> RequestId {
-        let waiting = Waiting {
+        let waiting = WaitingRequest {
             stage,
             header,
             request,
         };
-        let id = *accepted.waiting_id.get_or_insert_with(|| cx.fresh_id());
-        self.insert(id, accepted, RequestKind::Waiting(Box::new(waiting)));
+        let id = *request_cx.waiting_id.get_or_insert_with(|| cx.fresh_id());
+        self.insert(id, request_cx, RequestKind::Waiting(Box::new(waiting)));
         id
     }
 
@@ -134,15 +140,15 @@ impl Coordinator {
     pub(crate) fn park_write(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         header: Header,
         request: Request,
         wait: Wait,
     ) -> Result<(), Refusal> {
         cx.check_room_to_park()
             .inspect_err(|_| cx.emit(Event::ParkedRefused))?;
-        let (bytes, deadline) = (request.bytes(), accepted.deadline);
-        let id = self.wait(cx, accepted, header, request, Stage::Prefetch);
+        let (bytes, deadline) = (request.bytes(), request_cx.deadline);
+        let id = self.wait(cx, request_cx, header, request, Stage::Prefetch);
         cx.park(Work::Write(id), wait, bytes, deadline);
         Ok(())
     }
@@ -150,8 +156,8 @@ impl Coordinator {
     /// A request has waited this long for this node's disk.
     pub(crate) fn note_disk_wait(&mut self, cx: &NodeContext, id: RequestId, waited: Duration) {
         if let Some(state) = self.requests.get_mut(&id) {
-            state.accepted.disk_wait = Some(waited);
-            if let Some(log) = &mut state.accepted.explain_log {
+            state.request_cx.disk_wait = Some(waited);
+            if let Some(log) = &mut state.request_cx.explain_log {
                 log.waited_for_disk(cx.now, cx.config.me, waited);
             }
         }
@@ -161,11 +167,13 @@ impl Coordinator {
     pub(crate) fn has_waited_for_disk(&self, id: RequestId) -> bool {
         self.requests
             .get(&id)
-            .is_some_and(|state| state.accepted.disk_wait.is_some())
+            .is_some_and(|state| state.request_cx.disk_wait.is_some())
     }
 
     /// The deadline of a request under way.
     pub(crate) fn deadline_of(&self, id: RequestId) -> Option<Time> {
-        self.requests.get(&id).map(|state| state.accepted.deadline)
+        self.requests
+            .get(&id)
+            .map(|state| state.request_cx.deadline)
     }
 }

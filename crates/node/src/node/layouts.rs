@@ -130,7 +130,7 @@ impl Node {
             // Repeat the requests that other nodes refused because this node did not know their
             // layouts.
             for node in self.cx.up_peers() {
-                self.coordinator.repeat_refused_requests(&mut self.cx, node);
+                self.coordinator.retry_wrong_layout(&mut self.cx, node);
             }
             return;
         }
@@ -144,7 +144,7 @@ impl Node {
             let _ = self.cx.replica.record_chosen_layouts(&history);
             self.membership.forget_promise();
         }
-        self.coordinator.forget_description();
+        self.coordinator.invalidate_layout_json();
         self.coordinator.ownerships.on_layouts_changed();
         self.coordinator.proposers.on_layouts_changed();
         self.cx.buckets.update_placements(&self.cx.layouts);
@@ -200,7 +200,7 @@ impl Node {
         self.on_layouts(from, told);
         // If new layouts are not on disk here yet, all requests go on once they are.
         if !self.membership.has_layouts_awaiting_disk() {
-            self.coordinator.repeat_refused_requests(&mut self.cx, from);
+            self.coordinator.retry_wrong_layout(&mut self.cx, from);
         }
     }
 
@@ -248,7 +248,7 @@ impl Node {
         header: &Header,
         request: &Request,
     ) -> Result<(), Refusal> {
-        let accepted = self
+        let request_cx = self
             .coordinator
             .validate(&self.cx, reply_to, header, request)?;
         let Request::Apply(apply) = request else {
@@ -256,10 +256,10 @@ impl Node {
         };
         let attempt = self.cx.rng.next_u64();
         let proposal = self.membership.check_apply(&self.cx, apply, attempt)?;
-        let deadline = accepted.deadline;
+        let deadline = request_cx.deadline;
         let id = self
             .coordinator
-            .start(&mut self.cx, accepted, RequestKind::Apply);
+            .start(&mut self.cx, request_cx, RequestKind::Apply);
         self.membership
             .propose(&mut self.cx, id, proposal, deadline);
         self.answer_ended_proposals();

@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::context::{Local, ReplyTo, Waiter};
-use crate::coordinator::accept;
+use crate::coordinator::validation;
 use crate::node::Node;
 use crate::node::prefetch::Arrival;
 use crate::permissions::Permission;
@@ -106,7 +106,7 @@ impl Node {
             return;
         }
         if let ReplicaRequest::Scan(scan) = &request {
-            let deadline = match accept::timeout(&header, &self.cx.config.limits) {
+            let deadline = match validation::timeout(&header, &self.cx.config.limits) {
                 Ok(timeout) => self.cx.now.after(timeout),
                 Err(refusal) => {
                     let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
@@ -221,9 +221,12 @@ impl Node {
             ReplicaRequest::Layout(asked) => self.on_layout_asked(waiter, *asked),
             ReplicaRequest::Ownership(ownership) => {
                 if let Waiter::Peer(from, id) = waiter {
-                    self.coordinator
-                        .ownerships
-                        .on_asked(&mut self.cx, from, id, ownership);
+                    self.coordinator.ownerships.on_permission_request(
+                        &mut self.cx,
+                        from,
+                        id,
+                        ownership,
+                    );
                 }
             }
             ReplicaRequest::Consensus(asked) => self.cx.on_consensus(waiter, &asked),
@@ -304,7 +307,7 @@ impl Node {
                 Local::Resume(id) => self.coordinator.resume(&mut self.cx, id),
                 Local::Reply(id, reply) => self.on_reply(self.cx.config.me, id, reply),
                 Local::Written(id, written) => {
-                    self.coordinator.on_written(&mut self.cx, id, written)
+                    self.coordinator.replicate(&mut self.cx, id, written)
                 }
                 // The write was not sent to any replica yet. So the client may get a refusal.
                 Local::WriteRefused(id, refusal) => {
@@ -341,7 +344,7 @@ impl Node {
         }
         if let ReplicaReply::Done = reply {
             self.coordinator.ownerships.on_reply(from, id);
-            self.coordinator.stops.on_reply(from, id);
+            self.coordinator.shutdown.on_reply(from, id);
         }
         if let ReplicaReply::Layout(reply) = reply {
             return self.on_layout_reply(from, id, *reply);
@@ -376,7 +379,7 @@ impl Node {
         self.coordinator
             .proposers
             .on_connection_changed(&mut self.cx, node);
-        self.coordinator.stops.on_down(node);
+        self.coordinator.shutdown.on_down(node);
         // A proposer can be waiting for a node that is not a peer, because no live layout contains
         // it yet.
         self.membership.on_node_lost(&mut self.cx, node);

@@ -46,7 +46,7 @@ use crate::context::lifecycle::Lifecycle;
 use crate::context::scheduler::Worker as _;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
-use crate::coordinator::read::hedging::Hedging;
+use crate::coordinator::read::hedging::HedgeBudget;
 use crate::gc::expired_data::ExpiredData;
 use crate::gc::prune::Pruner;
 use crate::gc::sweep::Sweeper;
@@ -124,7 +124,7 @@ impl Node {
         let replica = loader
             .load(ChaCha12Rng::from_seed(replica_seed), &config.limits)
             .map_err(|e| e.to_string())?;
-        let hedging = Hedging::new(&config.limits);
+        let hedging = HedgeBudget::new(&config.limits);
         let cx = NodeContext::new(config, layouts, buckets, lifecycle, replica, next_id, rng);
         let mut node = Node {
             cx,
@@ -252,7 +252,7 @@ impl Node {
                 self.coordinator
                     .proposers
                     .on_connection_changed(&mut self.cx, node);
-                self.coordinator.stops.tell(&mut self.cx, node);
+                self.coordinator.shutdown.announce(&mut self.cx, node);
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
                     peer.up_since = now;
@@ -308,7 +308,7 @@ impl Node {
                 self.cx.compare_clocks();
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
-                    self.coordinator.pass_on_parked_writes(&mut self.cx);
+                    self.coordinator.reroute_parked_writes(&mut self.cx);
                     self.on_local();
                     self.continue_parked();
                 }
@@ -333,7 +333,7 @@ impl Node {
             self.on_local();
         }
         self.on_ownership();
-        self.coordinator.confirm_stops(&mut self.cx);
+        self.coordinator.confirm_shutdowns(&mut self.cx);
         self.cx.replica.request_group_commit(now);
         self.report_expired();
         self.report_corruption();

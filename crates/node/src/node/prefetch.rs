@@ -18,7 +18,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::parked::{Resumed, Wait, Work};
 use crate::context::replicas::about;
-use crate::coordinator::accept;
+use crate::coordinator::validation;
 use crate::node::Node;
 use crate::replica::rows::prefetch::{self, hint_rows};
 use crate::time::Time;
@@ -63,7 +63,7 @@ impl Node {
         let (now, limits) = (self.cx.now, &self.cx.config.limits);
         let of_request = match waiter {
             Waiter::Own(id) => self.coordinator.deadline_of(id),
-            Waiter::Peer(..) => accept::timeout(header, limits)
+            Waiter::Peer(..) => validation::timeout(header, limits)
                 .ok()
                 .map(|timeout| now.after(timeout)),
         };

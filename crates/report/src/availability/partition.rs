@@ -1,5 +1,5 @@
 //! Whether the quorums of one partition can be met. This mirrors the rules of coordinators, in
-//! `cluster/quorum.rs` and `coordinator/terms.rs` of the node crate.
+//! `cluster/quorum.rs` and `coordinator/requirements.rs` of the node crate.
 
 use std::collections::BTreeSet;
 

@@ -23,9 +23,9 @@ use crate::api::Event;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
-use crate::coordinator::admin::bucket_proposal::ChangeState;
+use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::layout_change::ATTEMPTS_MAX;
-use crate::coordinator::{Accepted, BucketCheck, Coordinator, RequestKind, accept};
+use crate::coordinator::{BucketCheck, Coordinator, RequestContext, RequestKind, validation};
 use crate::kinds::{DATABASE_KIND, is_database_name};
 use crate::levels::level_of;
 
@@ -34,25 +34,25 @@ impl Coordinator {
     pub(crate) fn on_bucket_request(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         request: BucketRequest,
     ) -> Result<(), Refusal> {
-        accept::bucket_name(&request.bucket)?;
+        validation::bucket_name(&request.bucket)?;
         cx.buckets.check_superseded(&request.bucket)?;
         if request.action == BucketAction::Show {
             let entry = cx.buckets.entry(&request.bucket);
             let shown = cx.buckets.describe(&entry, &cx.layouts);
-            cx.answer(accepted.reply_to, Answer::Bucket(Box::new(shown)));
+            cx.answer(request_cx.reply_to, Answer::Bucket(Box::new(shown)));
             return Ok(());
         }
         if let Some((bucket, generation)) = Superseded::parse_name(&request.bucket) {
-            // This is a drop (`accept::reserved`). For the bucket itself, it changes no property.
+            // This is a drop (`validation::reserved`). It changes no property of the bucket.
             let proposed = cx.buckets.without_superseded(bucket, generation)?;
             let request = BucketRequest {
                 bucket: bucket.to_owned(),
                 action: BucketAction::Update(PropertyChanges::default()),
             };
-            return self.change(cx, accepted, request, proposed);
+            return self.change(cx, request_cx, request, proposed);
         }
         if let BucketAction::Create(changes)
         | BucketAction::Restore(changes)
@@ -63,7 +63,7 @@ impl Coordinator {
                 check_level(cx, kind)?;
             }
             if let Some(set) = &changes.replica_set {
-                cx.buckets.check_may_name(set, &accepted.principals)?;
+                cx.buckets.check_may_name(set, &request_cx.principals)?;
             }
         }
         if request.action == BucketAction::AutoCreateDatabase {
@@ -74,21 +74,21 @@ impl Coordinator {
         let proposal = cx.buckets.propose(now, &request.action, &cx.layouts)?;
         if proposal.must_be_empty {
             // This only saves the listing. Other creations may use up the quota while it runs.
-            cx.check_quotas(&proposal.entry, &accepted.principals)?;
-            return self.check_for_keys(cx, accepted, request, generation, None);
+            cx.check_quotas(&proposal.entry, &request_cx.principals)?;
+            return self.check_for_keys(cx, request_cx, request, generation, None);
         }
-        self.change(cx, accepted, request, proposal.entry)
+        self.change(cx, request_cx, request, proposal.entry)
     }
 
     /// Proposes a new entry to all nodes.
     fn change(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         request: BucketRequest,
         proposed: BucketEntry,
     ) -> Result<(), Refusal> {
-        cx.check_quotas(&proposed, &accepted.principals)?;
+        cx.check_quotas(&proposed, &request_cx.principals)?;
         let up = cx.nodes_up();
         let needed = cx.buckets.quorums_to_inform(
             &request.bucket,
@@ -100,8 +100,8 @@ impl Coordinator {
         for spec in &needed {
             cx.check_reachable(spec)?;
         }
-        let state = ChangeState::new(request, proposed, needed);
-        let id = self.start(cx, accepted, RequestKind::Change(state));
+        let state = BucketChangeState::new(request, proposed, needed);
+        let id = self.start(cx, request_cx, RequestKind::Change(state));
         self.send_change(cx, id);
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Coordinator {
     fn check_for_keys(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         request: BucketRequest,
         generation: u32,
         after: Option<String>,
@@ -127,18 +127,18 @@ impl Coordinator {
             },
             ..List::default()
         };
-        self.begin_list(cx, accepted, list, Some((request, generation)))
+        self.begin_list(cx, request_cx, list, Some((request, generation)))
     }
 
     /// The listing has shown whether the bucket has keys. Now the bucket may be created. A put may
     /// still arrive before all nodes know of that. It stays in the superseded generation.
     pub(crate) fn on_bucket_checked(&mut self, cx: &mut NodeContext, check: BucketCheck) {
         let BucketCheck {
-            mut accepted,
+            mut request_cx,
             request: (request, generation),
             found,
         } = check;
-        let reply_to = accepted.reply_to;
+        let reply_to = request_cx.reply_to;
         let current = cx.buckets.entry(&request.bucket);
         if current.generation != generation {
             // The bucket was dropped or changed during the listing, so the listing says nothing
@@ -169,12 +169,12 @@ impl Coordinator {
                 keys,
                 ..
             }) if keys.is_empty() => {
-                accepted.began = cx.now;
-                self.check_for_keys(cx, accepted, request, generation, next)
+                request_cx.began = cx.now;
+                self.check_for_keys(cx, request_cx, request, generation, next)
                     .map_err(Answer::Refused)
             }
             Answer::Listed(_) => self
-                .change(cx, accepted, request, proposal.entry)
+                .change(cx, request_cx, request, proposal.entry)
                 .map_err(Answer::Refused),
             other => Err(other),
         };
@@ -199,10 +199,10 @@ impl Coordinator {
             id,
             ReplicaRequest::Bucket(Box::new(entry.clone())),
         ));
-        let accepted = &self.requests[&id].accepted;
+        let request_cx = &self.requests[&id].request_cx;
         let header = Header {
-            trace: accepted.trace,
-            ..cx.header(accepted.deadline)
+            trace: request_cx.trace,
+            ..cx.header(request_cx.deadline)
         };
         for node in cx.up_peers() {
             let request = ReplicaRequest::Bucket(Box::new(entry.clone()));
@@ -217,10 +217,10 @@ impl Coordinator {
         let Some(change) = self.change_state(id) else {
             return;
         };
-        let accepted = &self.requests[&id].accepted;
+        let request_cx = &self.requests[&id].request_cx;
         let header = Header {
-            trace: accepted.trace,
-            ..cx.header(accepted.deadline)
+            trace: request_cx.trace,
+            ..cx.header(request_cx.deadline)
         };
         let request = ReplicaRequest::Bucket(Box::new(change.proposed.clone()));
         cx.send(node, Message::Replica(id, header, request));
@@ -237,7 +237,7 @@ impl Coordinator {
         };
         let placement = cx.buckets.resolve(&change.bucket).1.placement.clone();
         if change.proposed.version == 0 && placement.coverage() != Coverage::Covered {
-            let answer = change.without_quorum(QuorumFailure::Unreachable);
+            let answer = change.quorum_failure(QuorumFailure::Unreachable);
             return self.finish(cx, id, answer);
         }
         let up = cx.nodes_up();
@@ -265,7 +265,7 @@ impl Coordinator {
         if let ReplicaReply::Bucket(entry) = reply {
             // If this node cannot store the entry, it will not confirm the next proposal either.
             let _ = cx.merge_entry((*entry).clone());
-            return self.propose_again(cx, id, *entry);
+            return self.retry_proposal(cx, id, *entry);
         }
         let Some(change) = self.change_state_mut(id) else {
             return;
@@ -284,11 +284,11 @@ impl Coordinator {
     /// Applies the change to the entry that another node returned, and proposes the result. The
     /// returned entry may have been acknowledged to a client. If this node has another entry with
     /// the same version, this node's entry was never acknowledged.
-    fn propose_again(&mut self, cx: &mut NodeContext, id: RequestId, told: BucketEntry) {
+    fn retry_proposal(&mut self, cx: &mut NodeContext, id: RequestId, told: BucketEntry) {
         let Some(change) = self.change_state(id) else {
             return;
         };
-        let answer = change.without_quorum(QuorumFailure::Unreachable);
+        let answer = change.quorum_failure(QuorumFailure::Unreachable);
         let begins_generation = change.proposed.version == 0;
         // There are two reasons not to propose again. Either this was the last attempt. Or this
         // change wanted to begin a generation with another replica set or kind, and another change
@@ -348,7 +348,7 @@ impl Coordinator {
         };
         cx.emit(Event::ChangeAgain);
         let change = change.again(proposed, needed);
-        let id = self.start(cx, state.accepted, RequestKind::Change(change));
+        let id = self.start(cx, state.request_cx, RequestKind::Change(change));
         self.send_change(cx, id);
     }
 
@@ -363,7 +363,7 @@ impl Coordinator {
                 let described = cx.buckets.describe(&change.proposed, &cx.layouts);
                 Answer::Bucket(Box::new(described))
             }
-            QuorumState::Unreachable => change.without_quorum(QuorumFailure::Unreachable),
+            QuorumState::Unreachable => change.quorum_failure(QuorumFailure::Unreachable),
         };
         self.finish(cx, id, done);
     }
@@ -390,7 +390,7 @@ impl Coordinator {
 
     /// Restarts or refuses a read that has met a later generation of its bucket. Returns false if
     /// this node knows no later generation.
-    pub(crate) fn read_again(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    pub(crate) fn retry_read(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(read) = self.read_state(id) else {
             return false;
         };
@@ -406,7 +406,7 @@ impl Coordinator {
         // for the old kind and replica set. The client can repeat both.
         let is_different =
             target.policy.kind != old.policy.kind || target.vnode.set != old.vnode.set;
-        if read.purpose.belongs_to().is_some() || is_different {
+        if read.purpose.parent_write().is_some() || is_different {
             let changed = Refusal::BucketChanged(Box::new(cx.buckets.entry(name)));
             self.finish(cx, id, Answer::Refused(changed));
             return true;
@@ -421,13 +421,19 @@ impl Coordinator {
             return false;
         };
         // Forget what the client's session has seen, because that belongs to the old generation.
-        if let Some(session) = &mut read.needed.session {
+        if let Some(session) = &mut read.requirements.session {
             *session = Arc::default();
         }
-        let mut accepted = state.accepted;
-        accepted.began = cx.now;
-        if let Err(refusal) = self.read(cx, accepted.clone(), target, read.needed, read.purpose) {
-            self.send_answer(cx, accepted, Answer::Refused(refusal));
+        let mut request_cx = state.request_cx;
+        request_cx.began = cx.now;
+        if let Err(refusal) = self.read(
+            cx,
+            request_cx.clone(),
+            target,
+            read.requirements,
+            read.purpose,
+        ) {
+            self.send_answer(cx, request_cx, Answer::Refused(refusal));
         }
         true
     }

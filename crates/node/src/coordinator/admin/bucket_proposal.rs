@@ -14,7 +14,7 @@ const ATTEMPTS_MAX: u32 = 8;
 /// The state of one bucket change. It owns no timer and sends nothing. The coordinator tells it
 /// what arrived. It returns whether enough nodes have the change.
 #[derive(Debug)]
-pub(crate) struct ChangeState {
+pub(crate) struct BucketChangeState {
     pub(crate) bucket: String,
     pub(crate) action: BucketAction,
     pub(crate) proposed: BucketEntry,
@@ -22,24 +22,24 @@ pub(crate) struct ChangeState {
     needed: Vec<QuorumSpec>,
     /// `true` for each node that has the change on disk, and `false` for each that will never
     /// confirm it.
-    heard: SmallMap<NodeId, bool>,
+    replies: SmallMap<NodeId, bool>,
     /// The nodes that refused because they know other layouts, and how often each of them did.
     wrong_layout: SmallMap<NodeId, u32>,
     attempts: u32,
 }
 
-impl ChangeState {
+impl BucketChangeState {
     pub(crate) fn new(
         request: BucketRequest,
         proposed: BucketEntry,
         needed: Vec<QuorumSpec>,
     ) -> Self {
-        ChangeState {
+        BucketChangeState {
             bucket: request.bucket,
             action: request.action,
             proposed,
             needed,
-            heard: SmallMap::new(),
+            replies: SmallMap::new(),
             wrong_layout: SmallMap::new(),
             attempts: 1,
         }
@@ -51,11 +51,11 @@ impl ChangeState {
     }
 
     /// The same change with another proposal, because a node had a greater entry than the last one.
-    pub(crate) fn again(self, proposed: BucketEntry, needed: Vec<QuorumSpec>) -> ChangeState {
-        ChangeState {
+    pub(crate) fn again(self, proposed: BucketEntry, needed: Vec<QuorumSpec>) -> BucketChangeState {
+        BucketChangeState {
             proposed,
             needed,
-            heard: SmallMap::new(),
+            replies: SmallMap::new(),
             attempts: self.attempts + 1,
             ..self
         }
@@ -78,30 +78,30 @@ impl ChangeState {
 
     /// Whether to ask the node again, because it refused only because of its layouts.
     pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
-        self.wrong_layout.contains_key(&node) && !self.heard.contains_key(&node)
+        self.wrong_layout.contains_key(&node) && !self.replies.contains_key(&node)
     }
 
     /// A node has the proposal on disk.
     pub(crate) fn mark_stored(&mut self, node: NodeId) {
-        self.heard.insert(node, true);
+        self.replies.insert(node, true);
     }
 
     /// A node refused, or was lost before it answered.
     pub(crate) fn lost(&mut self, node: NodeId) {
-        self.heard.entry(node).or_insert(false);
+        self.replies.entry(node).or_insert(false);
     }
 
     pub(crate) fn quorum_state(&self) -> QuorumState {
         quorum_state(
             &self.needed,
-            |n| self.heard.get(&n) == Some(&true),
-            |n| self.heard.get(&n) == Some(&false),
+            |n| self.replies.get(&n) == Some(&true),
+            |n| self.replies.get(&n) == Some(&false),
         )
     }
 
     /// The answer if too few nodes have the change. The outcome is unknown, because the change
     /// spreads from the nodes that have it.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
         Answer::QuorumTimeout(QuorumTimeout {
             needed: self
                 .needed
@@ -109,7 +109,7 @@ impl ChangeState {
                 .map(QuorumSpec::needed)
                 .max()
                 .unwrap_or(0),
-            answered: self.heard.values().filter(|h| **h).count() as u32,
+            answered: self.replies.values().filter(|h| **h).count() as u32,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),

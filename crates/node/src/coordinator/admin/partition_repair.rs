@@ -12,7 +12,7 @@ use quorate_ring::{NodeId, Partition};
 
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 
 impl Coordinator {
@@ -20,7 +20,7 @@ impl Coordinator {
     pub(crate) fn begin_repair(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         repair: Repair,
     ) -> Result<(), Refusal> {
         if !cx.config.maintenance {
@@ -61,7 +61,7 @@ impl Coordinator {
             }
         }
         let awaited = state.awaited.clone();
-        let id = self.start(cx, accepted, RequestKind::Repair(state));
+        let id = self.start(cx, request_cx, RequestKind::Repair(state));
         for (vnode, node) in awaited {
             let purpose = Purpose::Repair(id, vnode);
             cx.request_maintenance(node, MaintenanceRequest::Repair(vnode), purpose);
@@ -124,7 +124,7 @@ impl Coordinator {
                 vnode.partition.0
             ));
         }
-        cx.answer(state.accepted.reply_to, Answer::Repaired(repair.result));
+        cx.answer(state.request_cx.reply_to, Answer::Repaired(repair.result));
     }
 }
 

@@ -14,8 +14,8 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::accept::RESERVED_REQUESTS;
-use crate::coordinator::{Accepted, Coordinator, RequestKind, accept};
+use crate::coordinator::validation::RESERVED_REQUESTS;
+use crate::coordinator::{Coordinator, RequestContext, RequestKind, validation};
 use crate::small_map::SmallMap;
 
 /// How long the other nodes have to answer. This is much longer than a healthy node needs, and
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The state of one status request. It owns no timer and sends nothing.
 #[derive(Debug)]
 pub(crate) struct StatusState {
-    told: SmallMap<NodeId, NodeStatus>,
+    statuses: SmallMap<NodeId, NodeStatus>,
     awaited: BTreeSet<NodeId>,
 }
 
@@ -34,17 +34,17 @@ impl StatusState {
     /// node.
     fn new(me: NodeId, own: NodeStatus, asked: impl IntoIterator<Item = NodeId>) -> Self {
         StatusState {
-            told: SmallMap::from_iter([(me, own)]),
+            statuses: SmallMap::from_iter([(me, own)]),
             awaited: asked.into_iter().collect(),
         }
     }
 
     /// A node has sent its status. The id in the status is replaced by that of the node, so that a
     /// node cannot pretend to be another one.
-    pub(crate) fn told(&mut self, node: NodeId, mut status: NodeStatus) {
+    pub(crate) fn on_status(&mut self, node: NodeId, mut status: NodeStatus) {
         if self.awaited.remove(&node) {
             status.id = node.0;
-            self.told.insert(node, status);
+            self.statuses.insert(node, status);
         }
     }
 
@@ -79,21 +79,21 @@ impl Coordinator {
             .filter(|(_, peer)| peer.up)
             .map(|(node, _)| *node)
             .collect();
-        let accepted = Accepted {
+        let request_cx = RequestContext {
             uses_response_memory: false,
             ownership: None,
             disk_wait: None,
             waiting_id: None,
             reply_to,
             began: now,
-            deadline: now.after(accept::timeout(header, limits)?.min(TIMEOUT)),
+            deadline: now.after(validation::timeout(header, limits)?.min(TIMEOUT)),
             trace: header.trace,
             explain_log: None,
             principals: Vec::new(),
         };
-        let (deadline, trace) = (accepted.deadline, accepted.trace);
+        let (deadline, trace) = (request_cx.deadline, request_cx.trace);
         let state = StatusState::new(cx.config.me, own, asked.iter().copied());
-        let id = self.start(cx, accepted, RequestKind::Status(state));
+        let id = self.start(cx, request_cx, RequestKind::Status(state));
         for node in asked {
             let header = Header {
                 trace,
@@ -125,16 +125,16 @@ impl Coordinator {
             return;
         };
         let silent = cx.layouts.nodes().into_iter();
-        let silent = silent.filter(|node| !status.told.contains_key(node));
+        let silent = silent.filter(|node| !status.statuses.contains_key(node));
         let silent = silent.map(|node| cx.name_of(node)).collect();
         let told = ClusterStatus {
             node: cx.name_of(cx.config.me),
-            nodes: status.told.into_iter().map(|(_, told)| told).collect(),
+            nodes: status.statuses.into_iter().map(|(_, told)| told).collect(),
             silent,
             // Only the driver knows the nodes that are in no layout.
             non_members: Vec::new(),
             bucket_groups: cx.buckets.groups(),
         };
-        cx.answer(state.accepted.reply_to, Answer::Status(told));
+        cx.answer(state.request_cx.reply_to, Answer::Status(told));
     }
 }

@@ -15,10 +15,10 @@ use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::coordinator::consensus::leases::{LeaseId, Leases};
 use crate::coordinator::consensus::lock::{Lock, decode_lock};
-use crate::coordinator::consensus::request::{ConsensusState, Outcome};
+use crate::coordinator::consensus::request::{ConsensusState, ExecutionResult};
 use crate::coordinator::consensus::term::Term;
-use crate::coordinator::write::begin::{check_room_and_clock, vnode_write};
-use crate::coordinator::write::plan::{Writing, decode_operations, purpose_of};
+use crate::coordinator::write::plan::{WritePlan, decode_operations, purpose_of};
+use crate::coordinator::write::put::{check_room_and_clock, vnode_write};
 use crate::coordinator::write::state::WriteState;
 use crate::permissions::Permission;
 use crate::replica::rows::corrupt;
@@ -88,7 +88,7 @@ impl Batch<'_> {
                 requests.finish(cx, id, Answer::Refused(refusal));
                 return false;
             }
-            Err(refusal) => Outcome::Answer(Answer::Refused(refusal)),
+            Err(refusal) => ExecutionResult::Answer(Answer::Refused(refusal)),
         };
         self.term.hold_back(id, self.has_changed_key);
         if let Some(state) = requests.consensus_state_mut(id) {
@@ -102,7 +102,7 @@ impl Batch<'_> {
         cx: &mut NodeContext,
         requests: &Coordinator,
         state: &ConsensusState,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<ExecutionResult, Refusal> {
         let mut size = BatchSize::default();
         let mut views = Vec::with_capacity(state.targets.len());
         for target in &state.targets {
@@ -114,9 +114,8 @@ impl Batch<'_> {
         let target = cx.updated_target(first).unwrap_or_else(|| first.clone());
         let session = state.is_in_session.then(Arc::<Session>::default);
         match &state.request {
-            Request::Get(get) => {
-                answer_get(cx, requests, &target, session, get, &views[0]).map(Outcome::Answer)
-            }
+            Request::Get(get) => answer_get(cx, requests, &target, session, get, &views[0])
+                .map(ExecutionResult::Answer),
             Request::Write(write) => match &write.keys[0].action {
                 Action::Lock(operation) => self.lock(cx, requests, target, operation, write, views),
                 _ => self.write(cx, requests, target, session, write, views),
@@ -170,7 +169,7 @@ impl Batch<'_> {
         operation: &LockOperation,
         write: &Write,
         views: Vec<Record>,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<ExecutionResult, Refusal> {
         let lock = Lock {
             target: &target,
             record: decode_lock(&target, &views[0])?,
@@ -181,7 +180,7 @@ impl Batch<'_> {
         let token = self.term.next_sequence(cx.replica.wall_clock().now_ms);
         let (result, action) = lock.execute(operation, token)?;
         let Some(action) = action else {
-            return Ok(Outcome::Answer(Answer::Lock(result)));
+            return Ok(ExecutionResult::Answer(Answer::Lock(result)));
         };
         let mut write = write.clone();
         write.keys[0].action = action;
@@ -190,7 +189,7 @@ impl Batch<'_> {
         if let LockOperation::Release(id) = operation {
             self.leases.remove(LeaseId::new(&target, id));
         }
-        if let Outcome::Write { state, .. } = &mut outcome {
+        if let ExecutionResult::Write { state, .. } = &mut outcome {
             state.lock_outcome = Some(Box::new(result));
         }
         Ok(outcome)
@@ -205,15 +204,15 @@ impl Batch<'_> {
         session: Option<Arc<Session>>,
         write: &Write,
         views: Vec<Record>,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<ExecutionResult, Refusal> {
         let operations = decode_operations(write)?;
-        let mut writing = Writing::plan(cx, target, None, write.clone(), operations)?;
-        writing.session = session;
-        let (terms, only_reads) = (writing.terms()?, writing.only_reads());
-        requests.check_writable(cx, writing.target(), &terms)?;
-        check_room_and_clock(cx, &writing, &terms)?;
-        let mut state = WriteState::new(&writing, terms);
-        let write = vnode_write(cx, writing, &state.terms);
+        let mut write_plan = WritePlan::new(cx, target, None, write.clone(), operations)?;
+        write_plan.session = session;
+        let (requirements, only_reads) = (write_plan.requirements()?, write_plan.only_reads());
+        requests.check_writable(cx, write_plan.target(), &requirements)?;
+        check_room_and_clock(cx, &write_plan, &requirements)?;
+        let mut state = WriteState::new(&write_plan, requirements);
+        let write = vnode_write(cx, write_plan, &state.requirements);
         let written = cx.replica.compute_write(write, views)?;
 
         let mut changes = Vec::new();
@@ -233,13 +232,13 @@ impl Batch<'_> {
         let (now_ms, is_logged) = (cx.replica.wall_clock().now_ms, !changes.is_empty());
         state.mark_written(written, now_ms);
         if only_reads && !is_logged {
-            let answer = requests.answer_to_write(cx, &state, state.terms.return_body);
-            return Ok(Outcome::Answer(answer));
+            let answer = requests.answer_to_write(cx, &state, state.requirements.return_body);
+            return Ok(ExecutionResult::Answer(answer));
         }
         state.fencing_token = Some(self.term.append(changes, now_ms));
         self.has_changed_key |= is_logged;
         let state = Box::new(state);
-        Ok(Outcome::Write { state, is_logged })
+        Ok(ExecutionResult::Write { state, is_logged })
     }
 }
 

@@ -19,7 +19,7 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::coordinator::consensus::execute::Batch;
-use crate::coordinator::consensus::round::{Failure, Round};
+use crate::coordinator::consensus::round::{Round, RoundFailure};
 use crate::coordinator::consensus::term::Term;
 use crate::time::Time;
 
@@ -136,9 +136,9 @@ impl Proposer {
     pub(super) fn advance(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
         match self.try_advance(cx, requests) {
             Ok(()) => {}
-            Err(Failure::Rejected(promised)) => self.on_rejected(cx, requests, promised),
-            Err(Failure::Refused(refusal)) => self.resign(cx, requests, &refusal),
-            Err(Failure::LargeLogRefused) => {
+            Err(RoundFailure::Rejected(promised)) => self.on_rejected(cx, requests, promised),
+            Err(RoundFailure::Refused(refusal)) => self.resign(cx, requests, &refusal),
+            Err(RoundFailure::LargeLogRefused) => {
                 self.discard_round();
                 self.prepare_at = cx.now.after(PAUSE_MAX);
             }
@@ -149,7 +149,7 @@ impl Proposer {
         &mut self,
         cx: &mut NodeContext,
         requests: &mut Coordinator,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RoundFailure> {
         self.advance_round(cx, requests)?;
         if self.has_ballot {
             self.catch_up(cx, requests);
@@ -169,7 +169,7 @@ impl Proposer {
         &mut self,
         cx: &mut NodeContext,
         requests: &mut Coordinator,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RoundFailure> {
         let Some(round) = &mut self.round else {
             return Ok(());
         };
@@ -230,7 +230,7 @@ impl Proposer {
         }
     }
 
-    fn begin_prepare(&mut self, cx: &mut NodeContext) -> Result<(), Failure> {
+    fn begin_prepare(&mut self, cx: &mut NodeContext) -> Result<(), RoundFailure> {
         if self.requests().next().is_none() || self.prepare_at > cx.now {
             return Ok(());
         }
@@ -280,7 +280,7 @@ impl Proposer {
         &mut self,
         cx: &mut NodeContext,
         requests: &mut Coordinator,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RoundFailure> {
         let (vnode, term) = (self.vnode, self.term.as_mut());
         let term = term.expect("a ballot belongs to a term");
         if self.awaits_prefetch || (self.ready.is_empty() && !term.needs_round(cx.now)) {
@@ -289,7 +289,7 @@ impl Proposer {
         // All checks come first, because a write in the log cannot be refused (rule L10).
         let promised = cx.replica.promised(vnode);
         if promised > term.ballot() {
-            return Err(Failure::Rejected(promised));
+            return Err(RoundFailure::Rejected(promised));
         }
         cx.check_may_propose(vnode)?;
         let quorum = cx.consensus_quorum(vnode)?;

@@ -11,12 +11,12 @@ use crate::cluster::quorum::QuorumFailure;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::consensus::round::Round;
-use crate::coordinator::read::state::Purpose;
-use crate::coordinator::terms::Terms;
+use crate::coordinator::read::state::ReadPurpose;
+use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{check_group, targets_of};
-use crate::coordinator::write::prepare::{Found, KeyRead, READS_MAX};
+use crate::coordinator::write::pre_read::{KeyRead, KeyReadResult, READS_MAX};
 use crate::coordinator::write::state::WriteState;
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 
 /// The state of a get or write that waits for the proposer of its vnode.
@@ -35,11 +35,11 @@ pub(crate) struct ConsensusState {
     /// Why acceptors have left a round without a majority while the request waited.
     pub(super) refused_for: Option<QuorumCause>,
     /// `None` until the request is executed.
-    pub(super) outcome: Option<Outcome>,
+    pub(super) outcome: Option<ExecutionResult>,
 }
 
 /// The result of a request. No client sees it before a round has confirmed it (rule L7).
-pub(super) enum Outcome {
+pub(super) enum ExecutionResult {
     /// The request changes nothing, and this is its answer.
     Answer(Answer),
     Write {
@@ -63,7 +63,7 @@ impl ConsensusState {
     }
 
     /// The answer if the request ends without a majority (rule L10).
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
         let target = &self.targets[0];
         let replicas = target.policy.placement.readers(target.vnode.partition);
         Answer::QuorumTimeout(QuorumTimeout {
@@ -74,7 +74,7 @@ impl ConsensusState {
     }
 
     fn is_logged(&self) -> bool {
-        matches!(self.outcome, Some(Outcome::Write { is_logged, .. }) if is_logged)
+        matches!(self.outcome, Some(ExecutionResult::Write { is_logged, .. }) if is_logged)
     }
 
     pub(super) fn vnode(&self) -> VnodeId {
@@ -87,7 +87,7 @@ impl Coordinator {
     pub(crate) fn begin_consensus(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         target: Target,
         is_in_session: bool,
         request: Request,
@@ -108,7 +108,7 @@ impl Coordinator {
             refused_for: None,
             outcome: None,
         };
-        let id = self.start(cx, accepted, RequestKind::Consensus(Box::new(state)));
+        let id = self.start(cx, request_cx, RequestKind::Consensus(Box::new(state)));
         self.proposers.enqueue(vnode, id);
         Ok(())
     }
@@ -127,7 +127,8 @@ impl Coordinator {
             return false;
         };
         let options = state.request.options().copied().unwrap_or_default();
-        let asks_more = || Terms::new(&state.targets[0], &options, None).exceeds_read_majority();
+        let asks_more =
+            || QuorumRequirements::new(&state.targets[0], &options, None).exceeds_read_majority();
         if state.read_in == Some(term) || (is_caught_up && !asks_more()) {
             return false;
         }
@@ -145,12 +146,13 @@ impl Coordinator {
             let options = state.request.options().copied().unwrap_or_default();
             let (at, is_one) = (state.next_read, state.targets.len() == 1);
             state.next_read += 1;
-            let mut accepted = self.requests[&id].accepted.clone();
-            accepted.began = cx.now;
-            accepted.explain_log = accepted.explain_log.filter(|_| is_one);
-            let terms = Terms::new(&target, &options, None).read();
-            match terms.and_then(|terms| self.read(cx, accepted, target, terms, Purpose::Write(id)))
-            {
+            let mut request_cx = self.requests[&id].request_cx.clone();
+            request_cx.began = cx.now;
+            request_cx.explain_log = request_cx.explain_log.filter(|_| is_one);
+            let requirements = QuorumRequirements::new(&target, &options, None).read();
+            match requirements.and_then(|requirements| {
+                self.read(cx, request_cx, target, requirements, ReadPurpose::Write(id))
+            }) {
                 Ok(read) => {
                     if let Some(state) = self.consensus_state_mut(id) {
                         state.reads.insert(read, at);
@@ -166,7 +168,7 @@ impl Coordinator {
     pub(crate) fn on_catch_up_read(&mut self, cx: &mut NodeContext, read: KeyRead) {
         let id = read.of;
         if let Some(state) = self.requests.get_mut(&id).filter(|_| read.log.is_some()) {
-            state.accepted.explain_log = read.log;
+            state.request_cx.explain_log = read.log;
         }
         let Some(state) = self.consensus_state_mut(id) else {
             return;
@@ -175,7 +177,8 @@ impl Coordinator {
             return;
         };
         let (vnode, target) = (state.vnode(), &state.targets[at]);
-        let merge = |found: Found| merge_read(cx, target, &found.record).map_err(Answer::Refused);
+        let merge =
+            |found: KeyReadResult| merge_read(cx, target, &found.record).map_err(Answer::Refused);
         let merged = read.found.and_then(merge);
         match merged {
             Err(answer) => self.finish(cx, id, answer),
@@ -192,7 +195,7 @@ impl Coordinator {
             return false;
         };
         if state.is_logged() {
-            let unknown = state.without_quorum(QuorumFailure::Unreachable);
+            let unknown = state.quorum_failure(QuorumFailure::Unreachable);
             self.finish(cx, id, unknown);
             return false;
         }
@@ -216,7 +219,7 @@ impl Coordinator {
     /// Adds the votes of a round to the explanation of a request, if it has one.
     pub(super) fn explain_round(&mut self, id: RequestId, round: &Round) {
         let state = self.requests.get_mut(&id);
-        let Some(log) = state.and_then(|state| state.accepted.explain_log.as_mut()) else {
+        let Some(log) = state.and_then(|state| state.request_cx.explain_log.as_mut()) else {
             return;
         };
         let what = match round.phase() {
@@ -243,22 +246,22 @@ impl Coordinator {
         let state = self.consensus_state_mut(id);
         match state.and_then(|state| state.outcome.take()) {
             None => {}
-            Some(Outcome::Answer(answer)) => {
+            Some(ExecutionResult::Answer(answer)) => {
                 if let Answer::Refused(Refusal::ConditionFailed(_)) = answer {
                     cx.emit(Event::ConditionFailed);
                 }
                 self.finish(cx, id, answer);
             }
-            Some(Outcome::Write { mut state, .. }) => {
+            Some(ExecutionResult::Write { mut state, .. }) => {
                 if state.is_conditional {
                     cx.emit(Event::ConditionHeld);
                 }
                 for (node, _) in round.votes() {
-                    state.mark_asked(node);
+                    state.mark_sent(node);
                     state.mark_acknowledged(node, true);
                 }
                 let request = self.remove_request(cx, id).expect("it had an outcome");
-                self.insert(id, request.accepted, RequestKind::Write(*state));
+                self.insert(id, request.request_cx, RequestKind::Write(*state));
                 self.advance_write(cx, id);
                 self.retarget_write(cx, id);
             }

@@ -31,7 +31,7 @@ const AFTER_REFUSAL: Backoff = Backoff::from_millis(10, 400);
 
 /// Why a round has failed.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(super) enum RoundFailure {
     /// An acceptor has promised this higher ballot.
     Rejected(Ballot),
     /// This node cannot be the proposer.
@@ -40,9 +40,9 @@ pub(super) enum Failure {
     LargeLogRefused,
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for RoundFailure {
     fn from(refusal: Refusal) -> Self {
-        Failure::Refused(refusal)
+        RoundFailure::Refused(refusal)
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Round {
     has_stale_bucket: bool,
     /// The greatest proposal in the promises.
     greatest: Proposal,
-    failure: Option<Failure>,
+    failure: Option<RoundFailure>,
     resend_at: Time,
     resends: u32,
 }
@@ -82,7 +82,7 @@ impl Round {
         vnode: VnodeId,
         ballot: Ballot,
         quorum: QuorumSpec,
-    ) -> Result<Round, Failure> {
+    ) -> Result<Round, RoundFailure> {
         let own = cx.replica.acceptor_row(vnode);
         let greatest = own.map(|row| row.accepted.clone()).unwrap_or_default();
         let phase = Phase::Prepare {
@@ -101,10 +101,10 @@ impl Round {
         request: ConsensusRequest,
         quorum: QuorumSpec,
         silences: u32,
-    ) -> Result<Round, Failure> {
+    ) -> Result<Round, RoundFailure> {
         let vote = cx.replica.vote(request.vnode, &request.phase)?;
         if let Vote::Rejected(promised) = vote {
-            return Err(Failure::Rejected(promised));
+            return Err(RoundFailure::Rejected(promised));
         }
         let id = cx.fresh_id();
         cx.send_vote(request.vnode, vote, Waiter::Own(id));
@@ -225,7 +225,7 @@ impl Round {
     pub(super) fn on_reply(&mut self, cx: &mut NodeContext, from: NodeId, reply: ReplicaReply) {
         match reply {
             ReplicaReply::Vote(Vote::Rejected(promised)) => {
-                self.failure = Some(Failure::Rejected(promised));
+                self.failure = Some(RoundFailure::Rejected(promised));
             }
             ReplicaReply::Vote(Vote::LogTooLarge(bytes)) => self.request_large_log(cx, from, bytes),
             ReplicaReply::Vote(vote) => {
@@ -237,7 +237,7 @@ impl Round {
                 self.votes.insert(from, cx.now);
             }
             ReplicaReply::Refused(refusal) if from == cx.config.me => {
-                self.failure = Some(Failure::Refused(refusal));
+                self.failure = Some(RoundFailure::Refused(refusal));
             }
             ReplicaReply::Refused(refusal) => {
                 if let Refusal::WrongLayout { .. } = refusal {
@@ -284,7 +284,7 @@ impl Round {
 
     /// Returns whether the round has the votes of its quorum and of this node. Sends the request
     /// again if it is time.
-    pub(super) fn advance(&mut self, cx: &mut NodeContext) -> Result<bool, Failure> {
+    pub(super) fn advance(&mut self, cx: &mut NodeContext) -> Result<bool, RoundFailure> {
         let has_voted = |node| self.votes.contains_key(&node);
         let has_failed = |node| node != cx.config.me && !self.asked.contains_key(&node);
         let state = self.quorum.quorum_state(has_voted, has_failed);
@@ -298,7 +298,7 @@ impl Round {
             cx.check_reachable(&self.quorum)?;
             let sends_log = matches!(self.request.phase, Phase::Accept { .. });
             if sends_log && self.has_large_log() && self.resends > 0 {
-                return Err(Failure::LargeLogRefused);
+                return Err(RoundFailure::LargeLogRefused);
             }
             let soon = cx.now.after(AFTER_REFUSAL.delay(self.resends));
             self.resend_at = self.resend_at.min(soon);

@@ -15,7 +15,7 @@ use crate::permissions::Permission;
 
 /// The properties of a request that restrict the choice of its coordinator.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Routing {
+pub(crate) struct RoutingConstraints {
     pub(crate) exclusive: Option<Exclusive>,
     pub(crate) locality: Locality,
 }
@@ -41,7 +41,7 @@ pub(crate) struct Routing {
 pub(crate) fn candidates(
     cx: &NodeContext,
     request: &Request,
-    routing: Routing,
+    routing: RoutingConstraints,
     target: &Target,
 ) -> Vec<NodeId> {
     let me = cx.config.me;

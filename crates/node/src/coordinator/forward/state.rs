@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::coordinator::Timer;
-use crate::coordinator::forward::candidates::Routing;
+use crate::coordinator::forward::candidates::RoutingConstraints;
 use crate::time::Time;
 
 /// The state of a request that another node coordinates.
@@ -14,7 +14,7 @@ use crate::time::Time;
 pub(crate) struct ForwardState {
     pub(crate) header: Header,
     pub(crate) request: Request,
-    pub(crate) routing: Routing,
+    pub(crate) routing: RoutingConstraints,
     /// The nodes that can coordinate the request and were not asked yet, the best first.
     candidates: Vec<NodeId>,
     /// The nodes that have refused the request, and have not reconnected since.
@@ -46,7 +46,7 @@ pub(crate) struct ForwardState {
 
 /// What to do after an event.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum ForwardAction {
     /// Send the request to the next candidate, if there is one.
     TryNext,
     /// Give this answer.
@@ -57,7 +57,7 @@ pub(crate) enum Step {
 
 impl ForwardState {
     /// The nodes that coordinate the request now.
-    pub(crate) fn asked(&self) -> Vec<NodeId> {
+    pub(crate) fn contacted(&self) -> Vec<NodeId> {
         self.at.into_iter().chain(self.hedge).collect()
     }
 
@@ -65,7 +65,7 @@ impl ForwardState {
     pub(crate) fn new(
         header: Header,
         request: Request,
-        routing: Routing,
+        routing: RoutingConstraints,
         candidates: Vec<NodeId>,
     ) -> Self {
         ForwardState {
@@ -90,13 +90,13 @@ impl ForwardState {
 
     /// Replaces the candidates with the nodes that can coordinate the request in the current
     /// layouts. Returns whether the request may be forwarded once more.
-    pub(crate) fn again(&mut self, candidates: Vec<NodeId>, most: u32) -> bool {
+    pub(crate) fn retry(&mut self, candidates: Vec<NodeId>, attempts_max: u32) -> bool {
         self.attempts += 1;
         (self.wrong_layout, self.has_other_layout) = (false, None);
         self.hedged = true;
         self.candidates = candidates;
         self.refused.clear();
-        !self.candidates.is_empty() && self.attempts <= most
+        !self.candidates.is_empty() && self.attempts <= attempts_max
     }
 
     /// Takes the next candidate. If the list is empty, calls `current` for a new one, because nodes
@@ -141,7 +141,7 @@ impl ForwardState {
 
     /// The nodes that may become the second coordinator. Empty if the request must not be hedged:
     /// it is a write or precedes one, was hedged before, or has no coordinator now.
-    pub(crate) fn unasked(&self) -> &[NodeId] {
+    pub(crate) fn untried(&self) -> &[NodeId] {
         let is_fixed = self.request.is_write() || self.routing.exclusive.is_some();
         if self.hedged || is_fixed || self.at.is_none() {
             &[]
@@ -175,7 +175,7 @@ impl ForwardState {
     /// A coordinator has answered. If it refused before it did anything, the next candidate is
     /// tried. If two nodes coordinate a read and one of them has lost its replicas, the read goes
     /// on, because the other one may still answer.
-    pub(crate) fn answered(&mut self, node: NodeId, answer: Answer) -> Step {
+    pub(crate) fn answered(&mut self, node: NodeId, answer: Answer) -> ForwardAction {
         let is_double = self.at.is_some() && self.hedge.is_some();
         // If a node is overloaded, it refuses only some of the exclusive writes. So another node
         // must not coordinate the others, because both could succeed.
@@ -183,30 +183,30 @@ impl ForwardState {
         let may_continue =
             !is_final && (answer.may_succeed_elsewhere() || (is_double && is_cut_off(&answer)));
         if !may_continue {
-            return Step::Answer(answer);
+            return ForwardAction::Answer(answer);
         }
         if matches!(answer, Answer::Refused(Refusal::WrongLayout { .. })) {
             self.has_other_layout = Some(node);
         }
         self.refused.push(node);
         if self.leave(node) {
-            return Step::KeepWaiting;
+            return ForwardAction::KeepWaiting;
         }
         self.refusal = Some(Box::new(answer));
-        Step::TryNext
+        ForwardAction::TryNext
     }
 
     /// The connection to a coordinator was lost. A read is sent to another node, or to the same one
     /// if it reconnects. The outcome of a write is unknown.
-    pub(crate) fn lost(&mut self, node: NodeId) -> Step {
+    pub(crate) fn lost(&mut self, node: NodeId) -> ForwardAction {
         self.disconnected.push(node);
         let is_elsewhere = self.leave(node);
         if is_elsewhere {
-            Step::KeepWaiting
+            ForwardAction::KeepWaiting
         } else if self.request.is_write() {
-            Step::Answer(self.without_quorum(QuorumFailure::Unreachable))
+            ForwardAction::Answer(self.quorum_failure(QuorumFailure::Unreachable))
         } else {
-            Step::TryNext
+            ForwardAction::TryNext
         }
     }
 
@@ -230,7 +230,7 @@ impl ForwardState {
     }
 
     /// The answer if no coordinator has answered.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
         Answer::QuorumTimeout(QuorumTimeout {
             needed: 1,
             answered: 0,

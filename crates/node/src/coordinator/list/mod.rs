@@ -1,9 +1,9 @@
 //! Coordinates listings: paginated range scans over the keys of a bucket.
 //!
-//! - `steps` begins, continues and ends a listing.
+//! - `scans` begins, continues and ends a listing.
 //! - `state` has the state of one listing.
 //! - `merged_pages` merges the pages that the replicas of a partition have sent.
 
 pub(crate) mod merged_pages;
+pub(crate) mod scans;
 pub(crate) mod state;
-pub(crate) mod steps;

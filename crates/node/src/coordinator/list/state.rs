@@ -545,7 +545,7 @@ impl ListState {
     }
 
     /// The answer if too few replicas have answered.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
         if let Some(entry) = &self.newer_entry {
             return Answer::Refused(Refusal::BucketChanged(entry.clone()));
         }

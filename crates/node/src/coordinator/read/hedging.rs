@@ -39,17 +39,17 @@ const PROBE_SHARE: u32 = 32;
 
 /// The budget for hedges, and the number of reads since the last probe.
 #[derive(Debug)]
-pub(crate) struct Hedging {
+pub(crate) struct HedgeBudget {
     /// The budget. A hedge costs [`PRICE`].
     budget: u64,
     /// Reads since the last probe.
     unprobed: u32,
 }
 
-impl Hedging {
+impl HedgeBudget {
     pub(crate) fn new(limits: &Limits) -> Self {
-        Hedging {
-            budget: Hedging::burst(limits),
+        HedgeBudget {
+            budget: HedgeBudget::burst(limits),
             unprobed: 0,
         }
     }
@@ -64,7 +64,7 @@ impl Hedging {
     /// Adds the share of one request to the budget.
     pub(crate) fn deposit(&mut self, limits: &Limits) {
         let paid = self.budget.saturating_add(limits.hedge_percent.into());
-        self.budget = paid.min(Hedging::burst(limits));
+        self.budget = paid.min(HedgeBudget::burst(limits));
     }
 
     /// Takes the price of a hedge from the budget. Returns false if the budget is too low.
@@ -85,7 +85,7 @@ impl Coordinator {
             return;
         };
         if self.hedging.unprobed >= PROBE_SHARE
-            && let Some(node) = self.to_probe(cx, read.unasked())
+            && let Some(node) = self.to_probe(cx, read.untried())
         {
             let target = read.target.clone();
             self.probe(cx, node, &target);
@@ -102,10 +102,10 @@ impl Coordinator {
             return;
         };
         let overdue = self.overdue_at(cx, read.awaited());
-        let accepted = &self.requests[&id].accepted;
+        let request_cx = &self.requests[&id].request_cx;
         let timeout = cx.config.limits.read_escalation_timeout;
-        let escalates_at = accepted.began.after(timeout);
-        let may_hedge = !read.is_hedged() && !read.unasked().is_empty();
+        let escalates_at = request_cx.began.after(timeout);
+        let may_hedge = !read.is_hedged() && !read.untried().is_empty();
         let timer = match overdue {
             Some(at) if may_hedge && at < escalates_at => (at, Timer::Hedge),
             Some(at) => (at.max(escalates_at), Timer::Escalation),
@@ -113,7 +113,7 @@ impl Coordinator {
         };
         // A timer in the past is due now.
         let timer = (timer.0.max(now), timer.1);
-        if timer.0 >= accepted.deadline {
+        if timer.0 >= request_cx.deadline {
             return;
         }
         if let Some(read) = self.read_state_mut(id) {
@@ -171,7 +171,7 @@ impl Coordinator {
         if overdue.is_empty() {
             return;
         }
-        let others = cx.ranked_nodes(read.unasked().iter().copied(), RpcKind::Read);
+        let others = cx.ranked_nodes(read.untried().iter().copied(), RpcKind::Read);
         // An unresponsive replica would not help.
         let mut others = others
             .into_iter()
@@ -185,13 +185,13 @@ impl Coordinator {
             }
             return;
         };
-        let asks = vec![read.hedge(now, node)];
+        let queries = vec![read.hedge(now, node)];
         cx.emit(Event::HedgeSent);
-        if let Some(log) = &mut state.accepted.explain_log {
-            log.asked(now, &asks);
+        if let Some(log) = &mut state.request_cx.explain_log {
+            log.queried(now, &queries);
         }
-        let (deadline, target) = (state.accepted.deadline, read.target.clone());
-        self.send_asks(cx, id, deadline, &target, asks);
+        let (deadline, target) = (state.request_cx.deadline, read.target.clone());
+        self.send_queries(cx, id, deadline, &target, queries);
     }
 
     /// Sets the timer for when the coordinator of a forwarded read is overdue.
@@ -200,7 +200,7 @@ impl Coordinator {
         let Some(forward) = self.forward_state_mut(id) else {
             return;
         };
-        let (Some(at), false) = (forward.at(), forward.unasked().is_empty()) else {
+        let (Some(at), false) = (forward.at(), forward.untried().is_empty()) else {
             return;
         };
         let overdue = forward.sent_at.after(cx.expected(at, forward.rpc_kind()));
@@ -221,13 +221,13 @@ impl Coordinator {
             return;
         };
         let kind = forward.rpc_kind();
-        let Some(at) = forward.at().filter(|_| !forward.unasked().is_empty()) else {
+        let Some(at) = forward.at().filter(|_| !forward.untried().is_empty()) else {
             return;
         };
         if forward.sent_at.after(cx.expected(at, kind)) > now {
             return self.set_forward_timer(cx, id);
         }
-        let others = cx.ranked_nodes(forward.unasked().iter().copied(), kind);
+        let others = cx.ranked_nodes(forward.untried().iter().copied(), kind);
         let best = others
             .first()
             .filter(|(class, _)| *class != Responsiveness::Unresponsive);
@@ -241,12 +241,12 @@ impl Coordinator {
             return;
         };
         let header = Header {
-            timeout_ms: remaining_ms(now, state.accepted.deadline),
+            timeout_ms: remaining_ms(now, state.request_cx.deadline),
             ..forward.header.clone()
         };
         let message = Message::Request(id, header, forward.request.clone());
-        if let Some(log) = &mut state.accepted.explain_log {
-            log.passed_on(now, node);
+        if let Some(log) = &mut state.request_cx.explain_log {
+            log.forwarded(now, node);
         }
         cx.note_asked(node, id, kind);
         cx.send(node, message);
@@ -296,8 +296,9 @@ mod tests {
             hedge_burst: 3,
             ..Limits::default()
         };
-        let mut hedging = Hedging::new(&limits);
-        let spend = |hedging: &mut Hedging| (0..1_000).take_while(|_| hedging.try_spend()).count();
+        let mut hedging = HedgeBudget::new(&limits);
+        let spend =
+            |hedging: &mut HedgeBudget| (0..1_000).take_while(|_| hedging.try_spend()).count();
         assert_eq!(spend(&mut hedging), 3);
         for _ in 0..9 {
             hedging.deposit(&limits);
@@ -318,7 +319,7 @@ mod tests {
             hedge_percent: 0,
             ..Limits::default()
         };
-        let mut hedging = Hedging::new(&limits);
+        let mut hedging = HedgeBudget::new(&limits);
         hedging.deposit(&limits);
         assert!(!hedging.try_spend());
     }

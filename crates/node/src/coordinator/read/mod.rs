@@ -1,11 +1,11 @@
 //! Coordinates the reads of single keys.
 //!
-//! - `begin` chooses the replicas, and `state` has the state of one read.
+//! - `get` chooses the replicas, and `state` has the state of one read.
 //! - `hedging` asks one more replica if one is overdue. It does the same for forwarded reads.
 //! - `reconnect` lets a read wait for a moment if it has lost its replicas.
 //! - `read_repair` updates the replicas that a read has found to be behind.
 
-pub(crate) mod begin;
+pub(crate) mod get;
 pub(crate) mod hedging;
 pub(crate) mod read_repair;
 pub(crate) mod reconnect;

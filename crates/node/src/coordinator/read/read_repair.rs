@@ -41,13 +41,13 @@ const GROUP_DELAY: Duration = Duration::from_secs(1);
 
 /// A repair that waits before it is sent.
 #[derive(Debug)]
-struct Waiting {
+struct PendingRepair {
     to: NodeId,
     merge: Merge,
     trace: Option<Trace>,
 }
 
-impl Waiting {
+impl PendingRepair {
     fn is_for_keys_of(&self, other: &Merge) -> bool {
         let keys = self.merge.changes.iter().map(|c| (c.bucket, &c.key));
         self.merge.vnode == other.vnode && keys.eq(other.changes.iter().map(|c| (c.bucket, &c.key)))
@@ -56,14 +56,14 @@ impl Waiting {
 
 /// The repairs that are on their way.
 #[derive(Debug, Default)]
-pub(crate) struct Repairs {
+pub(crate) struct ReadRepairs {
     /// The repairs to each replica, in the order in which they were sent, and until when each
     /// counts.
     sent: SmallMap<NodeId, BTreeMap<RequestId, Time>>,
     /// When the configured rate has allowed all bytes that were sent so far.
     paid_at: Time,
     /// The repairs that are not sent yet. Each has a [`Timer::Repair`].
-    waiting: BTreeMap<RequestId, Waiting>,
+    waiting: BTreeMap<RequestId, PendingRepair>,
 }
 
 impl Coordinator {
@@ -82,7 +82,7 @@ impl Coordinator {
         if !cx.is_up(to) {
             return false;
         }
-        let is_same = |w: &Waiting| w.to == to && w.is_for_keys_of(&merge);
+        let is_same = |w: &PendingRepair| w.to == to && w.is_for_keys_of(&merge);
         if self.repairs.waiting.values().any(is_same) {
             return false;
         }
@@ -92,7 +92,7 @@ impl Coordinator {
             cx.emit(Event::RepairDropped);
             return false;
         }
-        let repair = Waiting { to, merge, trace };
+        let repair = PendingRepair { to, merge, trace };
         self.repairs.waiting.insert(id, repair);
         if is_grouped {
             let at = cx.now.after(GROUP_DELAY);
@@ -106,7 +106,7 @@ impl Coordinator {
 
     /// Sends a repair that has waited long enough.
     pub(crate) fn send_waiting_repair(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let Some(Waiting { to, merge, trace }) = self.repairs.waiting.remove(&id) else {
+        let Some(PendingRepair { to, merge, trace }) = self.repairs.waiting.remove(&id) else {
             return;
         };
         let merge = ReplicaRequest::Merge(merge);
@@ -123,7 +123,7 @@ impl Coordinator {
     }
 }
 
-impl Repairs {
+impl ReadRepairs {
     /// Returns whether a repair of this size may be sent now. If so, it counts as being on its way.
     pub(crate) fn begin(
         &mut self,
@@ -173,8 +173,8 @@ mod tests {
 
     #[test]
     fn repairs_in_flight_are_limited_for_each_replica() {
-        let (mut repairs, limits, now) = (Repairs::default(), limits(2, 1 << 30), Time(0));
-        let begin = |repairs: &mut Repairs, now, id, to| {
+        let (mut repairs, limits, now) = (ReadRepairs::default(), limits(2, 1 << 30), Time(0));
+        let begin = |repairs: &mut ReadRepairs, now, id, to| {
             repairs.begin(now, RequestId(id), NodeId(to), 1, &limits)
         };
         assert!(begin(&mut repairs, now, 1, 1));
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn all_repairs_share_a_limit_of_bytes_per_second() {
-        let (mut repairs, limits) = (Repairs::default(), limits(usize::MAX, 1_000));
+        let (mut repairs, limits) = (ReadRepairs::default(), limits(usize::MAX, 1_000));
         let mut sent = 0;
         for ms in 0..10_000 {
             let id = RequestId(ms);

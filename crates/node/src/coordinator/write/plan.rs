@@ -12,10 +12,10 @@ use quorate_protocol::{
 use crate::cluster::buckets::{Policy, not_found};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::read::state::Purpose;
-use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
+use crate::coordinator::read::state::ReadPurpose;
+use crate::coordinator::requirements::{QuorumRequirements, WriteRequirements, write_requirements};
 use crate::coordinator::waiting::tries_header;
-use crate::coordinator::{Accepted, Coordinator};
+use crate::coordinator::{Coordinator, RequestContext};
 use crate::kinds::only_reads;
 use crate::permissions::Permission;
 use crate::replica::session::Session;
@@ -28,30 +28,30 @@ pub(crate) struct PlannedKey {
     pub(crate) target: Target,
     /// What this node's own replica will be told.
     pub(crate) plan: KeyPlan,
-    pub(crate) first_read: FirstRead,
+    pub(crate) read_before_write: ReadBeforeWrite,
     /// Whether all replicas that were asked before the write had the same values.
-    pub(crate) are_equal: bool,
+    pub(crate) replicas_agree: bool,
 }
 
 /// Whether a write reads its key from a quorum first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FirstRead {
-    No,
+pub(crate) enum ReadBeforeWrite {
+    Skip,
     /// The write goes on without the result if the read fails or takes too long. This is for a put
     /// without a context while this node's replica may be behind. Such a put replaces the values
     /// that its coordinator has (rule R17). It is also for a write that has met an expired value.
-    Optional,
+    BestEffort,
     /// The write depends on the result.
-    Needed,
+    Required,
 }
 
 /// The operations of a write on counters, sets and maps, decoded: a list for each key. Each node
 /// that handles the write decodes them once.
-pub(crate) type Decoded = Vec<Vec<Operation>>;
+pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
 
 /// Decodes the operations of a write. Together, they may name as many elements and fields as a
 /// single one.
-pub(crate) fn decode_operations(write: &Write) -> Result<Decoded, Refusal> {
+pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Refusal> {
     let mut named = 0;
     let keys = write.keys.iter().map(|key| match &key.action {
         Action::Change(change) => decode_all(&change.operations, &mut named),
@@ -79,11 +79,11 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
 }
 
 /// What a get reads its key for.
-pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal> {
+pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<ReadPurpose, Refusal> {
     // In other buckets, the answer shows the client that the bucket is empty or has another kind.
     let commands = get.commands.as_ref();
     let Some(commands) = commands.filter(|_| target.policy.values.has_commands) else {
-        return Ok(Purpose::Answer);
+        return Ok(ReadPurpose::Answer);
     };
     let read_only = |operation: Operation| match operation.into_command() {
         Some(command) if command.only_reads() => Ok(command),
@@ -92,7 +92,9 @@ pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal>
         )),
     };
     let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);
-    commands.collect::<Result<_, _>>().map(Purpose::Commands)
+    commands
+        .collect::<Result<_, _>>()
+        .map(ReadPurpose::Commands)
 }
 
 /// An *exclusive* write: if several clients send it at the same time, only one succeeds. Examples
@@ -112,7 +114,11 @@ pub(crate) struct Exclusive {
 
 impl Exclusive {
     /// `None` if the write is not exclusive. `policy` is that of its bucket.
-    pub(crate) fn of(policy: &Policy, write: &Write, operations: &Decoded) -> Option<Self> {
+    pub(crate) fn of(
+        policy: &Policy,
+        write: &Write,
+        operations: &DecodedOperations,
+    ) -> Option<Self> {
         let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
         // A delete and a new expiry time have no operations.
         let is_exclusive = policy.values.is_exclusive
@@ -133,17 +139,17 @@ impl PlannedKey {
         target: Target,
         options: &Options,
         session: Option<&Session>,
-        asked: KeyWrite,
+        key_write: KeyWrite,
         operations: Vec<Operation>,
     ) -> Result<Self, Refusal> {
         let (rules, kind) = (target.policy.rules(), target.policy.values);
-        let tries_header = tries_header(cx, &asked, &operations);
+        let tries_header = tries_header(cx, &key_write, &operations);
         let KeyWrite {
             action,
             context,
             condition,
             ..
-        } = asked;
+        } = key_write;
         let action = action_of(cx, &target, action, operations)?;
         let context = match open_context(cx, &target, context.as_deref())? {
             // A put without a context replaces what its session has seen. All other writes read
@@ -202,13 +208,13 @@ impl PlannedKey {
             || write.needs_read()
             || (depends_on_value && is_behind)
             || ((depends_on_value || needs_value) && !has_own_copy);
-        let first_read = if must_read {
-            FirstRead::Needed
+        let read_before_write = if must_read {
+            ReadBeforeWrite::Required
         } else if is_behind {
             // Without a read, the write may lose to an earlier one that it does not know.
-            FirstRead::Optional
+            ReadBeforeWrite::BestEffort
         } else {
-            FirstRead::No
+            ReadBeforeWrite::Skip
         };
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
@@ -220,9 +226,11 @@ impl PlannedKey {
                 rules,
                 write,
                 read: None,
-                expiry_read: match first_read {
-                    FirstRead::No => ExpiryRead::NotTried,
-                    FirstRead::Optional | FirstRead::Needed => ExpiryRead::AlreadyPlanned,
+                expiry_read: match read_before_write {
+                    ReadBeforeWrite::Skip => ExpiryRead::NotTried,
+                    ReadBeforeWrite::BestEffort | ReadBeforeWrite::Required => {
+                        ExpiryRead::AlreadyPlanned
+                    }
                 },
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
@@ -231,15 +239,15 @@ impl PlannedKey {
                 tries_header,
             },
             target,
-            first_read,
-            are_equal: false,
+            read_before_write,
+            replicas_agree: false,
         })
     }
 }
 
 /// A write that was planned and not sent yet.
 #[derive(Debug)]
-pub(crate) struct Writing {
+pub(crate) struct WritePlan {
     pub(crate) keys: Vec<PlannedKey>,
     pub(crate) options: Options,
     /// What the client's session has seen of the key, if the write belongs to a session.
@@ -250,31 +258,32 @@ pub(crate) struct Writing {
     pub(crate) bytes: usize,
 }
 
-impl Writing {
+impl WritePlan {
     /// Plans a write. `target` is that of its first key, and `operations` are its decoded
     /// operations.
-    pub(crate) fn plan(
+    pub(crate) fn new(
         cx: &mut NodeContext,
         target: Target,
         session: Option<Arc<Session>>,
         write: Write,
-        operations: Decoded,
-    ) -> Result<Writing, Refusal> {
+        operations: DecodedOperations,
+    ) -> Result<WritePlan, Refusal> {
         let is_one = write.keys.len() == 1;
         let (operation, bytes) = (write.name(), write.bytes());
         let targets = targets_of(cx, target, session.is_some(), &write)?;
         let mut keys = Vec::with_capacity(write.keys.len());
-        for ((target, asked), operations) in targets.into_iter().zip(write.keys).zip(operations) {
-            let name = (!is_one).then(|| (target.bucket.clone(), asked.key.clone()));
+        for ((target, key_write), operations) in targets.into_iter().zip(write.keys).zip(operations)
+        {
+            let name = (!is_one).then(|| (target.bucket.clone(), key_write.key.clone()));
             let (options, session) = (&write.options, session.as_deref());
-            let planned = PlannedKey::new(cx, target, options, session, asked, operations);
+            let planned = PlannedKey::new(cx, target, options, session, key_write, operations);
             keys.push(planned.map_err(|refusal| match &name {
                 Some((bucket, key)) => refusal.of_key(bucket, key),
                 None => refusal,
             })?);
         }
         check_group(keys.iter().map(|key| &key.target))?;
-        Ok(Writing {
+        Ok(WritePlan {
             keys,
             options: write.options,
             session,
@@ -294,9 +303,9 @@ impl Writing {
     }
 
     /// What the write requires of its replicas.
-    pub(crate) fn terms(&self) -> Result<WriteTerms, Refusal> {
+    pub(crate) fn requirements(&self) -> Result<WriteRequirements, Refusal> {
         let targets = self.keys.iter().map(|key| &key.target);
-        write_terms(targets, &self.options, self.session.as_ref())
+        write_requirements(targets, &self.options, self.session.as_ref())
     }
 }
 
@@ -306,25 +315,26 @@ impl Coordinator {
     pub(crate) fn begin_write(
         &mut self,
         cx: &mut NodeContext,
-        mut accepted: Accepted,
+        mut request_cx: RequestContext,
         target: Target,
         session: Option<Arc<Session>>,
         write: Write,
-        operations: Decoded,
+        operations: DecodedOperations,
     ) -> Result<(), Refusal> {
-        let writing = Writing::plan(cx, target, session, write, operations)?;
-        let has_reads = writing
+        let write_plan = WritePlan::new(cx, target, session, write, operations)?;
+        let has_reads = write_plan
             .keys
             .iter()
-            .any(|key| key.first_read != FirstRead::No);
-        if let Some(log) = &mut accepted.explain_log {
-            let terms = Terms::new(writing.target(), &writing.options, None);
-            log.set_needed(terms.words(has_reads, true));
+            .any(|key| key.read_before_write != ReadBeforeWrite::Skip);
+        if let Some(log) = &mut request_cx.explain_log {
+            let requirements =
+                QuorumRequirements::new(write_plan.target(), &write_plan.options, None);
+            log.set_needed(requirements.describe(has_reads, true));
         }
         if has_reads {
-            self.prepare(cx, accepted, writing)
+            self.begin_pre_read(cx, request_cx, write_plan)
         } else {
-            self.write(cx, accepted, writing)
+            self.write(cx, request_cx, write_plan)
         }
     }
 }
@@ -345,10 +355,10 @@ pub(crate) fn targets_of(
         ));
     }
     let (origin, homes) = (first.origin, first.homes.clone());
-    let others = write.keys[1..].iter().map(|asked| Target {
+    let others = write.keys[1..].iter().map(|key_write| Target {
         origin,
         homes: homes.clone(),
-        ..cx.target(&asked.bucket, &asked.key)
+        ..cx.target(&key_write.bucket, &key_write.key)
     });
     Ok(std::iter::once(first).chain(others).collect())
 }

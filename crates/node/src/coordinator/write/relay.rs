@@ -72,13 +72,13 @@ pub(crate) fn choose(
 
 impl Coordinator {
     /// Sets the timer for overdue relays, if the write waits for replicas behind them.
-    pub(crate) fn watch_relays(&mut self, cx: &mut NodeContext, id: RequestId) {
+    pub(crate) fn set_relay_timer(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
         let Some(write) = self.write_state(id) else {
             return;
         };
         let awaited = write.awaited_relays().into_iter();
-        let Some(timeout) = awaited.map(|relay| self.expected_of_relay(cx, relay)).max() else {
+        let Some(timeout) = awaited.map(|relay| self.relay_timeout(cx, relay)).max() else {
             return;
         };
         self.hedging.deposit(&cx.config.limits);
@@ -90,7 +90,7 @@ impl Coordinator {
     }
 
     /// After which time a relay that has not answered is overdue.
-    fn expected_of_relay(&self, cx: &NodeContext, relay: NodeId) -> Duration {
+    fn relay_timeout(&self, cx: &NodeContext, relay: NodeId) -> Duration {
         let link = cx.host_stats.links.get(&relay);
         let round_trip = link.map_or(Duration::ZERO, |link| link.round_trip);
         cx.expected(relay, RpcKind::Write).max(2 * round_trip)
@@ -108,14 +108,14 @@ impl Coordinator {
             return;
         }
         if self.hedging.try_spend() {
-            self.send_past_relay(cx, id, nodes);
+            self.send_directly(cx, id, nodes);
         } else {
             cx.emit(Event::HedgeRefused);
         }
     }
 
     /// Sends a write directly to these replicas, because their relay has not reached them.
-    pub(crate) fn send_past_relay(
+    pub(crate) fn send_directly(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,

@@ -36,7 +36,7 @@ pub(crate) fn explain_fallback(
 
 /// Whether a fallback should store a hint after a replica has refused a write for this reason. If
 /// the replica was only overloaded, no fallback should, because hints would add even more work.
-fn calls_for_hint(refusal: &Refusal) -> bool {
+fn needs_hint(refusal: &Refusal) -> bool {
     matches!(
         refusal,
         Refusal::DiskFailed(_)
@@ -84,7 +84,7 @@ impl Coordinator {
             write.refused_for = write.refused_for.max(refusal.map(QuorumCause::of));
         }
         self.mark_write_failed(id, from);
-        if refusal.is_some_and(calls_for_hint) {
+        if refusal.is_some_and(needs_hint) {
             self.request_hint(cx, id, from);
         }
     }
@@ -111,7 +111,7 @@ impl Coordinator {
         let RequestKind::Write(write) = &mut state.kind else {
             return;
         };
-        if !write.terms.sloppy {
+        if !write.requirements.sloppy {
             return;
         }
         let policy = write.target.policy.clone();
@@ -144,11 +144,11 @@ impl Coordinator {
         };
         self.hint_writes += 1;
         write.fallbacks.add(fallback, *replica);
-        let is_awaited = write.terms.needs_answer_of(primary);
+        let is_awaited = write.requirements.needs_ack_from(primary);
         let request = ReplicaRequest::Merge(Merge {
             vnode: write.target.vnode,
             changes,
-            durable: write.terms.durable,
+            durable: write.requirements.durable,
             hint_for: Some(primary),
             route: Route {
                 may_wait: !is_awaited,
@@ -156,7 +156,7 @@ impl Coordinator {
                 ..Route::default()
             },
         });
-        if let Some(log) = &mut state.accepted.explain_log {
+        if let Some(log) = &mut state.request_cx.explain_log {
             explain_fallback(&cx.layouts, log, fallback.node, primary);
             log.sent_hint(now, fallback.node);
         }
@@ -167,8 +167,8 @@ impl Coordinator {
         }
         let header = Header {
             layout_version: cx.layouts.version(),
-            timeout_ms: remaining_ms(now, state.accepted.deadline),
-            trace: state.accepted.trace,
+            timeout_ms: remaining_ms(now, state.request_cx.deadline),
+            trace: state.request_cx.trace,
             ..Header::default()
         };
         let message = Message::Replica(id, header, request);

@@ -11,15 +11,15 @@ use quorate_ring::NodeId;
 use crate::cluster::fallbacks::Fallbacks;
 use crate::cluster::quorum::{QuorumFailure, QuorumState, Shortage};
 use crate::cluster::target::Target;
-use crate::coordinator::terms::WriteTerms;
-use crate::coordinator::write::plan::{PlannedKey, Writing};
+use crate::coordinator::requirements::WriteRequirements;
+use crate::coordinator::write::plan::{PlannedKey, WritePlan};
 use crate::replica::Written;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// What a node has done with a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum CopyState {
+enum AckState {
     /// It has the write, but may not have synced it.
     Written,
     Synced,
@@ -33,7 +33,7 @@ enum CopyState {
 pub(crate) struct WriteState {
     /// Its first key. All keys have the same replicas.
     pub(crate) target: Target,
-    pub(crate) terms: WriteTerms,
+    pub(crate) requirements: WriteRequirements,
     pub(crate) keys: Vec<KeyState>,
     /// When this node's own replica has made the write, in milliseconds since the Unix epoch. 0
     /// until then.
@@ -61,13 +61,13 @@ pub(crate) struct WriteState {
     /// Why nodes have refused the write, if any has.
     pub(crate) refused_for: Option<QuorumCause>,
     /// What each node has reported. Nodes that have not reported anything are missing.
-    copies: SmallMap<NodeId, CopyState>,
+    acks: SmallMap<NodeId, AckState>,
     /// The nodes that were asked as replicas, and how often.
-    asked: SmallMap<NodeId, u32>,
-    /// The nodes of `asked` that refused because they know other layouts, or are being
+    contacted: SmallMap<NodeId, u32>,
+    /// The nodes of `contacted` that refused because they know other layouts, or are being
     /// bootstrapped for one. They may still accept the write.
     wrong_layout: BTreeSet<NodeId>,
-    /// The nodes of `asked` that send no acknowledgement, because the write does not wait for them.
+    /// The nodes of `contacted` that send no acknowledgement, because no quorum counts them.
     quiet: BTreeSet<NodeId>,
     /// The replicas that get the write from a relay, and their relays.
     relays: SmallMap<NodeId, NodeId>,
@@ -91,12 +91,12 @@ pub(crate) struct KeyState {
     /// Whether the write only changes the expiry time of the value.
     pub(crate) is_expire: bool,
     /// What this node's own replica has made of the write. `None` until then.
-    pub(crate) made: Option<MadeChange>,
+    pub(crate) applied: Option<AppliedChange>,
 }
 
 /// The change of one key.
 #[derive(Debug)]
-pub(crate) struct MadeChange {
+pub(crate) struct AppliedChange {
     /// The change, encoded, for nodes that are asked later.
     pub(crate) delta: Bytes,
     /// The context that names exactly the values that a put has stored (rule R8).
@@ -115,22 +115,25 @@ impl KeyState {
             key: planned.plan.key.clone(),
             is_delete: *action == Action::Delete,
             is_expire: matches!(action, Action::Expire(_)),
-            made: None,
+            applied: None,
         }
     }
 }
 
 impl WriteState {
     /// The state of a new write.
-    pub(crate) fn new(writing: &Writing, terms: WriteTerms) -> Self {
+    pub(crate) fn new(write_plan: &WritePlan, requirements: WriteRequirements) -> Self {
         WriteState {
-            target: writing.target().clone(),
-            terms,
-            operation: writing.operation,
-            is_conditional: writing.keys.iter().any(|key| key.plan.condition.is_some()),
+            target: write_plan.target().clone(),
+            requirements,
+            operation: write_plan.operation,
+            is_conditional: write_plan
+                .keys
+                .iter()
+                .any(|key| key.plan.condition.is_some()),
             prefers_primaries: false,
-            bytes: writing.bytes,
-            keys: writing.keys.iter().map(KeyState::new).collect(),
+            bytes: write_plan.bytes,
+            keys: write_plan.keys.iter().map(KeyState::new).collect(),
             written_ms: 0,
             fallbacks: Fallbacks::default(),
             stores_copy: true,
@@ -138,8 +141,8 @@ impl WriteState {
             fencing_token: None,
             lock_outcome: None,
             refused_for: None,
-            copies: SmallMap::new(),
-            asked: SmallMap::new(),
+            acks: SmallMap::new(),
+            contacted: SmallMap::new(),
             wrong_layout: BTreeSet::new(),
             quiet: BTreeSet::new(),
             relays: SmallMap::new(),
@@ -151,22 +154,24 @@ impl WriteState {
     }
 
     /// Notes that a replica is asked to store the write.
-    pub(crate) fn mark_asked(&mut self, node: NodeId) {
-        *self.asked.entry(node).or_default() += 1;
+    pub(crate) fn mark_sent(&mut self, node: NodeId) {
+        *self.contacted.entry(node).or_default() += 1;
         self.wrong_layout.remove(&node);
         self.quiet.remove(&node);
     }
 
     /// Notes that a replica is asked to store the write, and to answer only if it refuses.
-    pub(crate) fn mark_asked_quietly(&mut self, node: NodeId) {
-        self.mark_asked(node);
+    pub(crate) fn mark_sent_without_ack(&mut self, node: NodeId) {
+        self.mark_sent(node);
         self.quiet.insert(node);
     }
 
     /// The replicas that were asked for an acknowledgement.
-    pub(crate) fn asked(&self) -> Vec<NodeId> {
-        let asked = self.asked.keys().copied();
-        asked.filter(|node| !self.quiet.contains(node)).collect()
+    pub(crate) fn contacted(&self) -> Vec<NodeId> {
+        let contacted = self.contacted.keys().copied();
+        contacted
+            .filter(|node| !self.quiet.contains(node))
+            .collect()
     }
 
     /// Notes that a replica gets the write from a relay.
@@ -190,8 +195,8 @@ impl WriteState {
     pub(crate) fn awaited_relays(&self) -> BTreeSet<NodeId> {
         let relays = self.relays.iter();
         let awaited = relays.filter(|(node, relay)| {
-            let is_silent = !self.copies.contains_key(relay) && !self.copies.contains_key(node);
-            is_silent && self.terms.needs_answer_of(**node)
+            let is_silent = !self.acks.contains_key(relay) && !self.acks.contains_key(node);
+            is_silent && self.requirements.needs_ack_from(**node)
         });
         awaited.map(|(_, relay)| *relay).collect()
     }
@@ -199,21 +204,21 @@ impl WriteState {
     /// Notes that no relay passes the write on to this replica any more. Returns whether the
     /// replica may still lack the write.
     pub(crate) fn leave_relay(&mut self, node: NodeId) -> bool {
-        self.relays.remove(&node).is_some() && !self.copies.contains_key(&node)
+        self.relays.remove(&node).is_some() && !self.acks.contains_key(&node)
     }
 
     /// Whether a replica was asked, and need not be asked again. It must be asked again in two
     /// cases: it has refused because of its layouts, or it was asked to send no acknowledgement and
     /// one is needed now.
-    pub(crate) fn was_asked(&self, node: NodeId) -> bool {
-        let is_silent = self.quiet.contains(&node) && self.terms.needs_answer_of(node);
-        self.asked.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
+    pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
+        let is_silent = self.quiet.contains(&node) && self.requirements.needs_ack_from(node);
+        self.contacted.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
     }
 
     /// Notes that a replica refused because it knows other layouts. It may accept the write once
     /// both nodes know the same layouts.
     pub(crate) fn on_wrong_layout(&mut self, node: NodeId) {
-        if self.asked.contains_key(&node) && !self.copies.contains_key(&node) {
+        if self.contacted.contains_key(&node) && !self.acks.contains_key(&node) {
             self.wrong_layout.insert(node);
         }
     }
@@ -224,8 +229,10 @@ impl WriteState {
     }
 
     /// Whether a replica was asked so often that it is not asked again.
-    pub(crate) fn was_asked_too_often(&self, node: NodeId, most: u32) -> bool {
-        self.asked.get(&node).is_some_and(|times| *times >= most)
+    pub(crate) fn has_exhausted_attempts(&self, node: NodeId, most: u32) -> bool {
+        self.contacted
+            .get(&node)
+            .is_some_and(|times| *times >= most)
     }
 
     /// Updates the state after a layout change. `replicas` are the replicas now.
@@ -237,14 +244,14 @@ impl WriteState {
     /// The same holds for a node that stopped being a replica and is one again. It has deleted the
     /// write in the meantime.
     pub(crate) fn promote(&mut self, replicas: &[NodeId]) {
-        let asked = self.asked.keys().filter(|n| !replicas.contains(n));
-        let left = asked.filter(|n| !self.fallbacks.has(**n));
+        let contacted = self.contacted.keys().filter(|n| !replicas.contains(n));
+        let left = contacted.filter(|n| !self.fallbacks.has(**n));
         self.left.extend(left);
         for node in replicas {
             if self.fallbacks.remove(*node) | self.left.remove(node) {
                 self.promoted.insert(*node);
-                self.copies.insert(*node, CopyState::Failed);
-                self.asked.remove(node);
+                self.acks.insert(*node, AckState::Failed);
+                self.contacted.remove(node);
             }
         }
     }
@@ -253,7 +260,7 @@ impl WriteState {
     /// this node could not tell whether an acknowledgement is for the write or for the hint.
     pub(crate) fn may_be_fallback(&self, node: NodeId) -> bool {
         !self.fallbacks.has(node)
-            && !self.asked.contains_key(&node)
+            && !self.contacted.contains_key(&node)
             && !self.promoted.contains(&node)
     }
 
@@ -262,8 +269,8 @@ impl WriteState {
     pub(crate) fn mark_written(&mut self, written: Vec<Written>, now_ms: u64) {
         self.written_ms = now_ms;
         for (key, written) in self.keys.iter_mut().zip(written) {
-            let shows_record = (self.terms.return_body || key.is_expire) && written.may_show;
-            key.made = Some(MadeChange {
+            let shows_record = (self.requirements.return_body || key.is_expire) && written.may_show;
+            key.applied = Some(AppliedChange {
                 delta: written.delta,
                 stored: written.stored,
                 record: Some(written.record).filter(|_| shows_record),
@@ -274,7 +281,7 @@ impl WriteState {
 
     /// Whether this node's own replica has made the write.
     pub(crate) fn is_written(&self) -> bool {
-        self.keys.iter().all(|key| key.made.is_some())
+        self.keys.iter().all(|key| key.applied.is_some())
     }
 
     /// The changes of all keys, for nodes that are asked later. `None` until the write was made.
@@ -284,7 +291,7 @@ impl WriteState {
             Some(KeyChange {
                 bucket: key.target.id,
                 key: key.key.clone(),
-                record: key.made.as_ref()?.delta.clone(),
+                record: key.applied.as_ref()?.delta.clone(),
             })
         });
         changes.collect()
@@ -295,18 +302,18 @@ impl WriteState {
         if self.promoted.contains(&node) {
             return;
         }
-        let copy = self.copies.entry(node).or_insert(CopyState::Written);
+        let ack = self.acks.entry(node).or_insert(AckState::Written);
         if synced {
-            *copy = CopyState::Synced;
-        } else if *copy == CopyState::Failed {
-            *copy = CopyState::Written;
+            *ack = AckState::Synced;
+        } else if *ack == AckState::Failed {
+            *ack = AckState::Written;
         }
     }
 
     /// Notes that a node refused, or was lost before it answered. An earlier acknowledgement still
     /// counts.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
-        self.copies.entry(node).or_insert(CopyState::Failed);
+        self.acks.entry(node).or_insert(AckState::Failed);
     }
 
     /// Marks the dead replicas as failed, because they are not asked.
@@ -321,24 +328,26 @@ impl WriteState {
     pub(crate) fn quorum_state(&self) -> QuorumState {
         let has = |n: NodeId| self.has_acknowledged(n);
         let failed = |n: NodeId| self.has_failed(n);
-        let w = self.fallbacks.quorum_state(&self.terms.w, has, failed);
+        let w = self
+            .fallbacks
+            .quorum_state(&self.requirements.w, has, failed);
         // The replica that takes ownership next reads from primaries. So fallbacks count for an
         // exclusive write only if the primaries cannot meet its quorum.
         let awaits_primaries = self.prefers_primaries
-            && self.terms.w.quorum_state(has, failed) == QuorumState::Pending;
+            && self.requirements.w.quorum_state(has, failed) == QuorumState::Pending;
         let w = if awaits_primaries {
             QuorumState::Pending
         } else {
             w
         };
-        let pw = self.terms.pw.quorum_state(has, failed);
+        let pw = self.requirements.pw.quorum_state(has, failed);
         // A replica that acknowledged without a sync will not report the sync later.
         let dw = self.fallbacks.quorum_state(
-            &self.terms.dw,
-            |n| self.copies.get(&n) == Some(&CopyState::Synced),
+            &self.requirements.dw,
+            |n| self.acks.get(&n) == Some(&AckState::Synced),
             |n| {
-                let copy = self.copies.get(&n);
-                matches!(copy, Some(CopyState::Written | CopyState::Failed))
+                let ack = self.acks.get(&n);
+                matches!(ack, Some(AckState::Written | AckState::Failed))
             },
         );
         w.and(pw).and(dw)
@@ -347,13 +356,13 @@ impl WriteState {
     /// What the write still lacks: copies, copies on primaries, or synced copies.
     pub(crate) fn shortage(&self) -> Option<Shortage> {
         let has = |n| self.has_acknowledged(n);
-        let taken = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
-        let is_synced = |n: NodeId| self.copies.get(&n) == Some(&CopyState::Synced);
+        let stored = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
+        let is_synced = |n: NodeId| self.acks.get(&n) == Some(&AckState::Synced);
         let synced = |n, regional| is_synced(n) || self.fallbacks.of(n, regional).any(is_synced);
-        let terms = &self.terms;
-        let shortage = terms.w.shortage(taken);
-        let shortage = shortage.or_else(|| terms.pw.shortage(|n, _| has(n)));
-        shortage.or_else(|| terms.dw.shortage(synced))
+        let requirements = &self.requirements;
+        let shortage = requirements.w.shortage(stored);
+        let shortage = shortage.or_else(|| requirements.pw.shortage(|n, _| has(n)));
+        shortage.or_else(|| requirements.dw.shortage(synced))
     }
 
     /// Whether a fallback for this primary has the write, or may still acknowledge it.
@@ -364,26 +373,26 @@ impl WriteState {
 
     /// How many fallbacks were asked to store a hint and have not answered.
     pub(crate) fn hints_outstanding(&self) -> usize {
-        let asked = self.fallbacks.nodes();
-        asked.filter(|n| !self.copies.contains_key(n)).count()
+        let contacted = self.fallbacks.nodes();
+        contacted.filter(|n| !self.acks.contains_key(n)).count()
     }
 
     /// Whether `node` has acknowledged the write.
     pub(crate) fn has_acknowledged(&self, node: NodeId) -> bool {
-        let copy = self.copies.get(&node);
-        matches!(copy, Some(CopyState::Written | CopyState::Synced))
+        let ack = self.acks.get(&node);
+        matches!(ack, Some(AckState::Written | AckState::Synced))
     }
 
     /// Whether `node` will never acknowledge the write.
     pub(crate) fn has_failed(&self, node: NodeId) -> bool {
-        self.copies.get(&node) == Some(&CopyState::Failed)
+        self.acks.get(&node) == Some(&AckState::Failed)
     }
 
     /// The answer if the bucket was dropped during the write. The outcome is unknown, because the
     /// nodes that stored the write delete it with the rest of the bucket.
     pub(crate) fn dropped_bucket_answer(&self) -> Answer {
         Answer::QuorumTimeout(QuorumTimeout {
-            needed: self.terms.w.needed(),
+            needed: self.requirements.w.needed(),
             answered: 0,
             timed_out: false,
             may_have_written: true,
@@ -395,21 +404,21 @@ impl WriteState {
     /// The answer if too few nodes have acknowledged the write. The outcome is unknown, because
     /// some nodes may have stored it. The numbers in the answer are for `w`. If `w` was met, they
     /// are for `pw` or `dw`, whichever was not.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
-        let copies = self.copies.iter();
-        let copies = copies.filter(|(_, copy)| **copy != CopyState::Failed);
-        let taken = copies.clone().count() as u32;
-        let primaries = copies.clone().filter(|(n, _)| !self.fallbacks.has(**n));
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
+        let acks = self.acks.iter();
+        let acks = acks.filter(|(_, ack)| **ack != AckState::Failed);
+        let stored = acks.clone().count() as u32;
+        let primaries = acks.clone().filter(|(n, _)| !self.fallbacks.has(**n));
         let primaries = primaries.count() as u32;
-        let synced = copies.filter(|(_, copy)| **copy == CopyState::Synced);
+        let synced = acks.filter(|(_, ack)| **ack == AckState::Synced);
         let synced = synced.count() as u32;
-        let (w, pw) = (self.terms.w.needed(), self.terms.pw.needed());
-        let (needed, answered) = if taken >= w && primaries < pw {
+        let (w, pw) = (self.requirements.w.needed(), self.requirements.pw.needed());
+        let (needed, answered) = if stored >= w && primaries < pw {
             (pw, primaries)
-        } else if taken >= w && self.terms.durable {
-            (self.terms.dw.needed(), synced)
+        } else if stored >= w && self.requirements.durable {
+            (self.requirements.dw.needed(), synced)
         } else {
-            (w, taken)
+            (w, stored)
         };
         Answer::QuorumTimeout(QuorumTimeout {
             needed,

@@ -1,6 +1,6 @@
 //! The status of a finished span.
 
-use quorate_node::words_of;
+use quorate_node::reply_label;
 use quorate_protocol::{Answer, Refusal, ReplicaReply};
 
 use crate::observe::metrics::reason_name;
@@ -39,7 +39,7 @@ impl Outcome {
     }
 
     pub(super) fn of_reply(reply: &ReplicaReply) -> Self {
-        let what = words_of(reply);
+        let what = reply_label(reply);
         match reply {
             ReplicaReply::Refused(refusal) => Outcome::refused(what, refusal),
             _ => Outcome::new(what, false),

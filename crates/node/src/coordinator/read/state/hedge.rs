@@ -1,6 +1,6 @@
 //! The hedge of a read: a message to one more replica, because another one is overdue.
 
-use super::{Ask, Heard, Purpose, ReadState};
+use super::{ReadPurpose, ReadReply, ReadState, ReplicaQuery};
 use quorate_ring::NodeId;
 
 use crate::cluster::quorum::QuorumState;
@@ -18,12 +18,15 @@ pub(crate) struct Hedge {
 impl ReadState {
     /// The nodes whose replies are outstanding, and when each was asked.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (NodeId, Time)> {
-        let asked = self.asked.iter().map(|(node, asked)| (*node, asked.at));
-        asked.filter(|(node, _)| self.awaits(*node))
+        let attempts = self
+            .attempts
+            .iter()
+            .map(|(node, attempt)| (*node, attempt.at));
+        attempts.filter(|(node, _)| self.awaits(*node))
     }
 
     /// The primaries that were not asked.
-    pub(crate) fn unasked(&self) -> &[NodeId] {
+    pub(crate) fn untried(&self) -> &[NodeId] {
         if self.awaits_hint_holders() {
             &[]
         } else {
@@ -45,43 +48,44 @@ impl ReadState {
     /// quorums without the overdue node. If a quorum counts regions, both nodes must be in the same
     /// region.
     pub(crate) fn can_replace(&self, node: NodeId, overdue: &[NodeId]) -> bool {
-        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
+        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
         let without = |out: NodeId| {
             let may_answer =
-                |n: NodeId| n == node || (n != out && self.asked.contains_key(&n) && !lost(n));
+                |n: NodeId| n == node || (n != out && self.attempts.contains_key(&n) && !lost(n));
             let met = self
                 .fallbacks
-                .quorum_state(&self.needed.r, may_answer, lost);
-            met.and(self.needed.pr.quorum_state(may_answer, lost)) == QuorumState::Reached
+                .quorum_state(&self.requirements.r, may_answer, lost);
+            met.and(self.requirements.pr.quorum_state(may_answer, lost)) == QuorumState::Reached
         };
         overdue.iter().any(|out| without(*out))
     }
 
     /// Asks `node` in addition. Asks it for a digest only if a record has arrived that the digest
     /// can confirm.
-    pub(crate) fn hedge(&mut self, now: Time, node: NodeId) -> Ask {
+    pub(crate) fn hedge(&mut self, now: Time, node: NodeId) -> ReplicaQuery {
         self.hedge = Hedge {
             done: true,
             node: Some(node),
         };
         self.candidates.retain(|candidate| *candidate != node);
-        let is_write = matches!(self.purpose, Purpose::Write(_));
-        let in_doubt = self.heard.values().any(|h| matches!(h, Heard::Lost)) || !self.agreed();
-        self.ask(now, node, !is_write && !in_doubt)
+        let is_write = matches!(self.purpose, ReadPurpose::Write(_));
+        let in_doubt =
+            self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || !self.agreed();
+        self.query(now, node, !is_write && !in_doubt)
     }
 
     /// Whether the additional replica has replied before one that was asked earlier.
     pub(crate) fn hedge_won(&self) -> bool {
         let answered = |node: &NodeId| {
             matches!(
-                self.heard.get(node),
-                Some(Heard::Digest(_) | Heard::Record(_))
+                self.replies.get(node),
+                Some(ReadReply::Digest(_) | ReadReply::Record(_))
             )
         };
         let Some(hedge) = self.hedge.node.filter(answered) else {
             return false;
         };
-        let Some(hedged_at) = self.asked.get(&hedge).map(|asked| asked.at) else {
+        let Some(hedged_at) = self.attempts.get(&hedge).map(|attempt| attempt.at) else {
             return false;
         };
         self.awaited().any(|(_, at)| at < hedged_at)

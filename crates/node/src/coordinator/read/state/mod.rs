@@ -17,13 +17,13 @@ use crate::cluster::fallbacks::{Fallbacks, choose};
 use crate::cluster::quorum::{QuorumFailure, QuorumState, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::coordinator::Timer;
-use crate::coordinator::terms::ReadTerms;
+use crate::coordinator::requirements::ReadRequirements;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// What a replica has answered.
 #[derive(Debug)]
-enum Heard {
+enum ReadReply {
     Digest(Digest),
     Record(Record),
     /// It refused, or became unreachable.
@@ -32,7 +32,7 @@ enum Heard {
 
 /// A replica that was asked for its record or digest.
 #[derive(Clone, Debug)]
-struct AskedReplica {
+struct ReadAttempt {
     /// Whether it was last asked for the whole record.
     whole: bool,
     /// When it was last asked. A read may first ask for a digest and later for the record. Then
@@ -46,7 +46,7 @@ struct AskedReplica {
 
 /// What the record is read for.
 #[derive(Clone, Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum ReadPurpose {
     /// To answer the client.
     Answer,
     /// To answer the client with the replies to these commands.
@@ -56,20 +56,20 @@ pub(crate) enum Purpose {
     Write(RequestId),
 }
 
-impl Purpose {
+impl ReadPurpose {
     /// The write that waits for the read.
-    pub(crate) fn belongs_to(&self) -> Option<RequestId> {
+    pub(crate) fn parent_write(&self) -> Option<RequestId> {
         match self {
-            Purpose::Write(of) => Some(*of),
-            Purpose::Answer | Purpose::Commands(_) => None,
+            ReadPurpose::Write(of) => Some(*of),
+            ReadPurpose::Answer | ReadPurpose::Commands(_) => None,
         }
     }
 
     /// The size of the commands, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Purpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
-            Purpose::Answer | Purpose::Write(_) => 0,
+            ReadPurpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
+            ReadPurpose::Answer | ReadPurpose::Write(_) => 0,
         }
     }
 }
@@ -79,8 +79,8 @@ impl Purpose {
 #[derive(Debug)]
 pub(crate) struct ReadState {
     pub(crate) target: Target,
-    pub(crate) purpose: Purpose,
-    pub(crate) needed: ReadTerms,
+    pub(crate) purpose: ReadPurpose,
+    pub(crate) requirements: ReadRequirements,
     /// The bucket's name, if a replica has reported that this generation of the bucket is over.
     pub(crate) dropped_bucket: Option<String>,
     /// The latest refusal of a replica.
@@ -93,9 +93,9 @@ pub(crate) struct ReadState {
     reachable_fallbacks: Vec<ReplicaNode>,
     /// The fallbacks that were asked.
     fallbacks: Fallbacks,
-    asked: SmallMap<NodeId, AskedReplica>,
-    heard: SmallMap<NodeId, Heard>,
-    /// The digests of the records in `heard`. That of a large record takes long to compute.
+    attempts: SmallMap<NodeId, ReadAttempt>,
+    replies: SmallMap<NodeId, ReadReply>,
+    /// The digests of the records in `replies`. That of a large record takes long to compute.
     record_digests: SmallMap<NodeId, Digest>,
     /// For each replica: the values that the session has seen, or that are in hints, and that the
     /// replica once had and lacks now.
@@ -105,7 +105,7 @@ pub(crate) struct ReadState {
     disconnected: BTreeSet<NodeId>,
     hedge: hedge::Hedge,
     /// What the client's session has seen.
-    guarantees: session_guarantees::Guarantees,
+    guarantees: session_guarantees::SessionGuarantees,
     /// The timer that is set: for the hedge, or for asking all other replicas.
     pub(crate) timer: Option<(Time, Timer)>,
     /// Until when the read waits for a lost replica to reconnect. Set once the read cannot go on
@@ -115,7 +115,7 @@ pub(crate) struct ReadState {
 
 /// A message that the read wants to send to a replica.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ask {
+pub(crate) struct ReplicaQuery {
     pub(crate) node: NodeId,
     pub(crate) digest_only: bool,
     /// For a fallback: the primary in whose place it is asked for its hints.
@@ -130,7 +130,7 @@ pub(crate) struct Ask {
 
 /// The result of a read: the merged record of all replies, and what each replica lacks of it.
 #[derive(Debug)]
-pub(crate) struct Outcome<'a> {
+pub(crate) struct ReadResult<'a> {
     pub(crate) record: Cow<'a, Record>,
     pub(crate) repairs: Vec<(NodeId, Record)>,
 }
@@ -139,28 +139,28 @@ impl ReadState {
     /// A read of these replicas, the best first.
     pub(crate) fn new(
         target: Target,
-        needed: ReadTerms,
+        requirements: ReadRequirements,
         candidates: Vec<NodeId>,
-        purpose: Purpose,
+        purpose: ReadPurpose,
     ) -> Self {
         // A local quorum neither asks replicas in other regions nor waits for them.
         let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates
             .into_iter()
-            .partition(|node| needed.r.counts(*node) || needed.pr.counts(*node));
-        let session = needed.session.as_deref();
-        let guarantees = session_guarantees::Guarantees::new(&target, session, elsewhere);
+            .partition(|node| requirements.r.counts(*node) || requirements.pr.counts(*node));
+        let session = requirements.session.as_deref();
+        let guarantees = session_guarantees::SessionGuarantees::new(&target, session, elsewhere);
         ReadState {
             target,
             purpose,
-            needed,
+            requirements,
             dropped_bucket: None,
             refusal: None,
             candidates,
             primaries: Vec::new(),
             reachable_fallbacks: Vec::new(),
             fallbacks: Fallbacks::default(),
-            asked: SmallMap::new(),
-            heard: SmallMap::new(),
+            attempts: SmallMap::new(),
+            replies: SmallMap::new(),
             record_digests: SmallMap::new(),
             removed: SmallMap::new(),
             disconnected: BTreeSet::new(),
@@ -178,37 +178,45 @@ impl ReadState {
     }
 
     /// Whether a sloppy read has asked only primaries so far, and now needs fallbacks.
-    pub(crate) fn needs_fallbacks_after_all(&self, replaces_recovering: bool) -> bool {
+    pub(crate) fn should_enable_fallbacks(&self, replaces_recovering: bool) -> bool {
         let is_lasting =
             |why: &Refusal| replaces_recovering || !matches!(why, Refusal::Recovering(_));
-        self.needed.sloppy
+        self.requirements.sloppy
             && self.primaries.is_empty()
             && self.refusal.as_ref().is_some_and(is_lasting)
     }
 
     /// The replicas that were asked.
-    pub(crate) fn asked(&self) -> Vec<NodeId> {
-        self.asked.keys().copied().collect()
+    pub(crate) fn contacted(&self) -> Vec<NodeId> {
+        self.attempts.keys().copied().collect()
     }
 
     /// A replica has sent the digest of its record.
-    pub(crate) fn digest(&mut self, node: NodeId, digest: Digest) {
-        if self.asked.contains_key(&node) {
-            self.heard.entry(node).or_insert(Heard::Digest(digest));
+    pub(crate) fn on_digest(&mut self, node: NodeId, digest: Digest) {
+        if self.attempts.contains_key(&node) {
+            self.replies
+                .entry(node)
+                .or_insert(ReadReply::Digest(digest));
         }
     }
 
     /// A replica has sent its whole record, in reply to the message with this number of repeats.
     /// `removed` contains those of the requested values that it once had and lacks now.
-    pub(crate) fn record(&mut self, node: NodeId, record: Record, removed: DotSet, repeats: u32) {
+    pub(crate) fn on_record(
+        &mut self,
+        node: NodeId,
+        record: Record,
+        removed: DotSet,
+        repeats: u32,
+    ) {
         if self
-            .asked
+            .attempts
             .get(&node)
-            .is_some_and(|asked| asked.repeats == repeats)
+            .is_some_and(|attempt| attempt.repeats == repeats)
         {
             // Another replica may have the same dots, and also the data that this record lacks.
             self.record_digests.insert(node, compared_digest(&record));
-            self.heard.insert(node, Heard::Record(record));
+            self.replies.insert(node, ReadReply::Record(record));
             self.removed.insert(node, removed);
         }
     }
@@ -224,11 +232,11 @@ impl ReadState {
     /// A node is reachable again. It can be asked, unless it has replied or refused before.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) {
         if self.disconnected.remove(&node) && self.is_lost(node) {
-            self.heard.remove(&node);
-            self.asked.remove(&node);
+            self.replies.remove(&node);
+            self.attempts.remove(&node);
         }
-        let is_new = !self.asked.contains_key(&node) && !self.candidates.contains(&node);
-        if is_new && (self.needed.r.counts(node) || self.needed.pr.counts(node)) {
+        let is_new = !self.attempts.contains_key(&node) && !self.candidates.contains(&node);
+        if is_new && (self.requirements.r.counts(node) || self.requirements.pr.counts(node)) {
             self.candidates.push(node);
         }
     }
@@ -238,90 +246,92 @@ impl ReadState {
         let refused = |n: NodeId| self.is_lost(n) && !self.disconnected.contains(&n);
         let met = self
             .fallbacks
-            .quorum_state(&self.needed.r, |_| false, refused);
-        let met = met.and(self.needed.pr.quorum_state(|_| false, refused));
+            .quorum_state(&self.requirements.r, |_| false, refused);
+        let met = met.and(self.requirements.pr.quorum_state(|_| false, refused));
         !self.disconnected.is_empty() && met != QuorumState::Unreachable
     }
 
     fn is_lost(&self, node: NodeId) -> bool {
-        matches!(self.heard.get(&node), Some(Heard::Lost))
+        matches!(self.replies.get(&node), Some(ReadReply::Lost))
     }
 
     /// A replica refused, or became unreachable. If it has sent a record, the record still counts,
     /// unless it was asked again because of a hint. If it has sent a digest and was then asked for
     /// its record, the digest does not count any more.
     pub(crate) fn lost(&mut self, node: NodeId) {
-        let entry = self.heard.entry(node).or_insert(Heard::Lost);
-        let whole = self.asked.get(&node).is_some_and(|a| a.whole);
-        if matches!(entry, Heard::Digest(_)) && whole {
-            *entry = Heard::Lost;
+        let entry = self.replies.entry(node).or_insert(ReadReply::Lost);
+        let whole = self.attempts.get(&node).is_some_and(|a| a.whole);
+        if matches!(entry, ReadReply::Digest(_)) && whole {
+            *entry = ReadReply::Lost;
         }
     }
 
     /// Asks all other replicas for their records, because some replicas are slow to answer.
-    pub(crate) fn escalate(&mut self, now: Time) -> Vec<Ask> {
+    pub(crate) fn escalate(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.awaits_hint_holders() {
             return Vec::new();
         }
         let rest = std::mem::take(&mut self.candidates);
-        let asks = rest.into_iter().map(|node| self.ask(now, node, false));
-        asks.collect()
+        let queries = rest.into_iter().map(|node| self.query(now, node, false));
+        queries.collect()
     }
 
     /// Returns which replicas to ask now. Call this after every change, before
     /// [`ReadState::quorum_state`].
-    pub(crate) fn next(&mut self, now: Time) -> Vec<Ask> {
+    pub(crate) fn next(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.awaits_hint_holders() {
-            return self.ask_hint_holders(now);
+            return self.query_hint_holders(now);
         }
-        let mut asks = Vec::new();
+        let mut queries = Vec::new();
         if !self.agreed() && self.needs_records() {
             // If digests differ, *every* replica that sent only a digest must send its record, even
             // if its digest equals that of a record. The replica may have a tombstone for a value
             // that a third replica still shows.
             let digests: Vec<NodeId> = self
-                .heard
+                .replies
                 .iter()
-                .filter(|(node, heard)| {
-                    matches!(heard, Heard::Digest(_))
-                        && self.asked.get(node).is_some_and(|a| !a.whole)
+                .filter(|(node, replies)| {
+                    matches!(replies, ReadReply::Digest(_))
+                        && self.attempts.get(node).is_some_and(|a| !a.whole)
                 })
                 .map(|(node, _)| *node)
                 .collect();
             for node in digests {
-                asks.push(self.ask(now, node, false));
+                queries.push(self.query(now, node, false));
             }
         }
-        asks.extend(self.ask_about_hints(now));
+        queries.extend(self.query_about_hints(now));
         // Ask more replicas, until the quorum would be met if all of them replied.
         while self.state_if_all_answer() != QuorumState::Reached {
             if self.candidates.is_empty() {
-                match self.ask_fallback(now) {
-                    Some(ask) => asks.push(ask),
+                match self.query_fallback(now) {
+                    Some(query) => queries.push(query),
                     None => break,
                 }
                 continue;
             }
             let node = self.candidates.remove(0);
-            let first = self.asked.is_empty();
+            let first = self.attempts.is_empty();
             let in_doubt =
-                self.heard.values().any(|h| matches!(h, Heard::Lost)) || self.needs_records();
+                self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || self.needs_records();
             let digest_will_do =
-                self.purpose.belongs_to().is_none() && !self.has_truncated_session();
-            asks.push(self.ask(now, node, digest_will_do && !first && !in_doubt));
+                self.purpose.parent_write().is_none() && !self.has_truncated_session();
+            queries.push(self.query(now, node, digest_will_do && !first && !in_doubt));
         }
-        if asks.is_empty() {
-            asks = self.ask_for_session(now);
+        if queries.is_empty() {
+            queries = self.query_for_session(now);
         }
-        asks
+        queries
     }
 
     /// The records that have arrived, from primaries and fallbacks.
     fn records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
-        self.heard.iter().filter_map(|(node, heard)| match heard {
-            Heard::Record(record) => Some((*node, record)),
-            _ => None,
-        })
+        self.replies
+            .iter()
+            .filter_map(|(node, replies)| match replies {
+                ReadReply::Record(record) => Some((*node, record)),
+                _ => None,
+            })
     }
 
     /// The records of primaries that have arrived.
@@ -332,26 +342,31 @@ impl ReadState {
 
     /// Whether a primary has answered. An incomplete vnode refuses all reads, so it never counts.
     pub(crate) fn has_primary(&self) -> bool {
-        let mut heard = self.heard.iter();
-        heard.any(|(node, heard)| !matches!(heard, Heard::Lost) && !self.fallbacks.has(*node))
+        let mut replies = self.replies.iter();
+        replies.any(|(node, replies)| {
+            !matches!(replies, ReadReply::Lost) && !self.fallbacks.has(*node)
+        })
     }
 
     /// Notes that a replica is asked, and returns the message for it.
-    fn ask(&mut self, now: Time, node: NodeId, digest_only: bool) -> Ask {
-        let repeats = self.asked.get(&node).map_or(0, |asked| asked.repeats);
+    fn query(&mut self, now: Time, node: NodeId, digest_only: bool) -> ReplicaQuery {
+        let repeats = self
+            .attempts
+            .get(&node)
+            .map_or(0, |attempt| attempt.repeats);
         let hinted_dots = if self.fallbacks.has(node) {
             DotSet::new()
         } else {
             self.hinted_dots()
         };
-        let asked = AskedReplica {
+        let attempt = ReadAttempt {
             whole: !digest_only,
             at: now,
             hinted_dots: hinted_dots.clone(),
             repeats,
         };
-        self.asked.insert(node, asked);
-        Ask {
+        self.attempts.insert(node, attempt);
+        ReplicaQuery {
             node,
             digest_only,
             in_place_of: None,
@@ -363,14 +378,14 @@ impl ReadState {
     /// The next fallback to ask, if the primaries alone are too few for `r`. It is asked for its
     /// whole hint, not for a digest. The hint contains only what was written while a primary was
     /// away, so its digest would differ from all others.
-    fn ask_fallback(&mut self, now: Time) -> Option<Ask> {
+    fn query_fallback(&mut self, now: Time) -> Option<ReplicaQuery> {
         if self.r_state_if_all_answer() == QuorumState::Reached {
             return None;
         }
-        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
-        let may_answer = |n: NodeId| self.asked.contains_key(&n) && !lost(n);
+        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
+        let may_answer = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
         let place = self.primaries.iter().find_map(|primary| {
-            let is_open = self.needed.r.counts(primary.node)
+            let is_open = self.requirements.r.counts(primary.node)
                 && !may_answer(primary.node)
                 && !self.fallbacks.of(primary.node, false).any(may_answer);
             let fallback = choose(&self.reachable_fallbacks, *primary, |n| {
@@ -379,29 +394,34 @@ impl ReadState {
             fallback.filter(|_| is_open).map(|f| (f, *primary))
         });
         let (fallback, primary) = place?;
-        Some(self.ask_in_place_of(now, fallback, primary))
+        Some(self.query_in_place_of(now, fallback, primary))
     }
 
-    /// Like [`ReadState::ask`], for the hints of a fallback.
-    fn ask_in_place_of(&mut self, now: Time, fallback: ReplicaNode, primary: ReplicaNode) -> Ask {
+    /// Like [`ReadState::query`], for the hints of a fallback.
+    fn query_in_place_of(
+        &mut self,
+        now: Time,
+        fallback: ReplicaNode,
+        primary: ReplicaNode,
+    ) -> ReplicaQuery {
         self.fallbacks.add(fallback, primary);
-        Ask {
+        ReplicaQuery {
             in_place_of: Some(primary.node),
-            ..self.ask(now, fallback.node, false)
+            ..self.query(now, fallback.node, false)
         }
     }
 
     /// Whether enough replicas have replied.
     fn reply_state(&self) -> QuorumState {
         let agreed = self.agreed();
-        let has = |n: NodeId| match self.heard.get(&n) {
-            Some(Heard::Record(_)) => true,
-            Some(Heard::Digest(_)) => agreed,
+        let has = |n: NodeId| match self.replies.get(&n) {
+            Some(ReadReply::Record(_)) => true,
+            Some(ReadReply::Digest(_)) => agreed,
             _ => false,
         };
-        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
-        let met = self.fallbacks.quorum_state(&self.needed.r, has, lost);
-        met.and(self.needed.pr.quorum_state(has, lost))
+        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
+        let met = self.fallbacks.quorum_state(&self.requirements.r, has, lost);
+        met.and(self.requirements.pr.quorum_state(has, lost))
     }
 
     /// Whether enough replicas have replied, and the client can get an answer from their replies.
@@ -423,19 +443,19 @@ impl ReadState {
 
     /// The quorum state if every replica that was asked replies with its data.
     fn state_if_all_answer(&self) -> QuorumState {
-        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
-        let may_answer = |n: NodeId| self.asked.contains_key(&n) && !lost(n);
+        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
+        let may_answer = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
         self.r_state_if_all_answer()
-            .and(self.needed.pr.quorum_state(may_answer, lost))
+            .and(self.requirements.pr.quorum_state(may_answer, lost))
     }
 
     /// Like [`ReadState::state_if_all_answer`], but only for `r`. Fallbacks count for `r`, but not
     /// for `pr`.
     fn r_state_if_all_answer(&self) -> QuorumState {
-        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
-        let may_answer = |n: NodeId| self.asked.contains_key(&n) && !lost(n);
+        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
+        let may_answer = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
         self.fallbacks
-            .quorum_state(&self.needed.r, may_answer, lost)
+            .quorum_state(&self.requirements.r, may_answer, lost)
     }
 
     /// Whether all replies show the same values, and at least one of them is a record.
@@ -447,19 +467,19 @@ impl ReadState {
     /// has arrived and none is on its way.
     fn needs_records(&self) -> bool {
         let outstanding_record = self
-            .asked
+            .attempts
             .iter()
-            .any(|(node, asked)| asked.whole && !self.heard.contains_key(node));
+            .any(|(node, attempt)| attempt.whole && !self.replies.contains_key(node));
         self.digests().len() > 1
-            || (!self.has_record() && !outstanding_record && !self.heard.is_empty())
+            || (!self.has_record() && !outstanding_record && !self.replies.is_empty())
     }
 
     /// Whether a record has arrived from which the client can be answered. The empty record of a
     /// fallback does not count, because a fallback without a hint knows nothing about the key.
     fn has_record(&self) -> bool {
-        let heard = self.heard.iter();
-        let mut records = heard.filter_map(|(node, heard)| match heard {
-            Heard::Record(record) => Some((node, record)),
+        let replies = self.replies.iter();
+        let mut records = replies.filter_map(|(node, replies)| match replies {
+            ReadReply::Record(record) => Some((node, record)),
             _ => None,
         });
         records.any(|(node, record)| !record.is_empty() || !self.fallbacks.has(*node))
@@ -467,13 +487,13 @@ impl ReadState {
 
     /// The different digests of all replies.
     fn digests(&self) -> BTreeSet<Digest> {
-        let heard = self.heard.iter();
-        heard
-            .filter_map(|(node, heard)| match heard {
-                Heard::Digest(digest) => Some(*digest),
-                Heard::Record(record) if record.is_empty() && self.fallbacks.has(*node) => None,
-                Heard::Record(_) => self.record_digests.get(node).copied(),
-                Heard::Lost => None,
+        let replies = self.replies.iter();
+        replies
+            .filter_map(|(node, replies)| match replies {
+                ReadReply::Digest(digest) => Some(*digest),
+                ReadReply::Record(record) if record.is_empty() && self.fallbacks.has(*node) => None,
+                ReadReply::Record(_) => self.record_digests.get(node).copied(),
+                ReadReply::Lost => None,
             })
             .collect()
     }
@@ -481,17 +501,17 @@ impl ReadState {
     /// Whether a reply of `node` is outstanding.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
         matches!(
-            (self.asked.get(&node), self.heard.get(&node)),
+            (self.attempts.get(&node), self.replies.get(&node)),
             (Some(_), None)
                 | (
-                    Some(AskedReplica { whole: true, .. }),
-                    Some(Heard::Digest(_))
+                    Some(ReadAttempt { whole: true, .. }),
+                    Some(ReadReply::Digest(_))
                 )
         )
     }
 
     /// Merges the records of the replicas. Call this once the quorum is reached.
-    pub(crate) fn outcome(&self) -> Outcome<'_> {
+    pub(crate) fn outcome(&self) -> ReadResult<'_> {
         let mut merged: Cow<'_, Record> = Cow::Owned(Record::new());
         let mut ignores_part = false;
         for (node, record) in self.records() {
@@ -510,9 +530,9 @@ impl ReadState {
         // hint. Otherwise a replica could get a value without the tombstones of what it replaced.
         // The fallback will hand over both.
         if self.digests().len() > 1 && !ignores_part {
-            for (node, heard) in &self.heard {
+            for (node, replies) in &self.replies {
                 // Fallbacks are not repaired, because a hint is not their own data.
-                if let Heard::Record(record) = heard
+                if let ReadReply::Record(record) = replies
                     && !self.fallbacks.has(*node)
                 {
                     let missing = merged.repair_of(record, self.records().map(|(_, one)| one));
@@ -522,7 +542,7 @@ impl ReadState {
                 }
             }
         }
-        Outcome {
+        ReadResult {
             record: merged,
             repairs,
         }
@@ -530,15 +550,15 @@ impl ReadState {
 
     /// What the read still lacks: replies, or replies of primaries.
     pub(crate) fn shortage(&self) -> Option<Shortage> {
-        let has = |n: NodeId| !matches!(self.heard.get(&n), None | Some(Heard::Lost));
-        let heard = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
-        let shortage = self.needed.r.shortage(heard);
-        shortage.or_else(|| self.needed.pr.shortage(|n, _| has(n)))
+        let has = |n: NodeId| !matches!(self.replies.get(&n), None | Some(ReadReply::Lost));
+        let replies = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
+        let shortage = self.requirements.r.shortage(replies);
+        shortage.or_else(|| self.requirements.pr.shortage(|n, _| has(n)))
     }
 
     /// The answer if too few replicas have replied. Nothing was written, even if the client's
     /// request is a write that waited for this read.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+    pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Answer {
         if self.fails_session() {
             return Answer::Refused(Refusal::SessionNotSatisfied);
         }
@@ -548,15 +568,15 @@ impl ReadState {
         {
             return Answer::Refused(refusal.clone());
         }
-        let heard = self.heard.iter();
-        let heard = heard.filter(|(_, h)| !matches!(h, Heard::Lost));
-        let heard: Vec<NodeId> = heard.map(|(node, _)| *node).collect();
-        let primaries = heard.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
-        let (r, pr) = (self.needed.r.needed(), self.needed.pr.needed());
-        let (needed, answered) = if primaries < pr && heard.len() as u32 >= r {
+        let replies = self.replies.iter();
+        let replies = replies.filter(|(_, h)| !matches!(h, ReadReply::Lost));
+        let replies: Vec<NodeId> = replies.map(|(node, _)| *node).collect();
+        let primaries = replies.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
+        let (r, pr) = (self.requirements.r.needed(), self.requirements.pr.needed());
+        let (needed, answered) = if primaries < pr && replies.len() as u32 >= r {
             (pr, primaries)
         } else {
-            (r, heard.len() as u32)
+            (r, replies.len() as u32)
         };
         Answer::QuorumTimeout(QuorumTimeout {
             needed,

@@ -9,7 +9,7 @@
 //! If the session cannot tell whether it has seen a later state (`replica::session`), the read
 //! needs the replies of all primaries.
 
-use super::{Ask, Heard, ReadState};
+use super::{ReadReply, ReadState, ReplicaQuery};
 use quorate_causal::{DotSet, Record};
 use quorate_ring::NodeId;
 
@@ -20,27 +20,27 @@ use crate::time::Time;
 
 /// What the session has seen, and what the replicas have reported about it.
 #[derive(Debug, Default)]
-pub(super) struct Guarantees {
+pub(super) struct SessionGuarantees {
     /// Replicas that do not count for the quorum of the read, such as those in other regions if the
     /// quorum is local.
     elsewhere: Vec<NodeId>,
     /// The fallbacks whose hints a truncated session needs.
     hint_holders: Vec<ReplicaNode>,
     /// Whether further replicas were asked because of the session.
-    asked: bool,
+    has_escalated: bool,
 }
 
-impl Guarantees {
+impl SessionGuarantees {
     pub(super) fn new(target: &Target, session: Option<&Session>, elsewhere: Vec<NodeId>) -> Self {
         let truncated = session.filter(|session| session.is_truncated());
         let holders = truncated.iter().flat_map(|session| session.hint_holders());
         let placement = &target.policy.placement;
-        Guarantees {
+        SessionGuarantees {
             hint_holders: holders
                 .filter_map(|node| placement.as_fallback(target.vnode, *node))
                 .collect(),
             elsewhere,
-            asked: false,
+            has_escalated: false,
         }
     }
 }
@@ -48,7 +48,7 @@ impl Guarantees {
 impl ReadState {
     /// Whether the replies so far may show an older state than the session has seen.
     fn is_behind_session(&self) -> bool {
-        let Some(session) = &self.needed.session else {
+        let Some(session) = &self.requirements.session else {
             return false;
         };
         self.awaits_hint_holders()
@@ -64,10 +64,10 @@ impl ReadState {
     }
 
     fn have_all_primaries_replied(&self) -> bool {
-        let has_replied = |node: NodeId| match self.heard.get(&node) {
-            Some(Heard::Record(_)) => true,
-            Some(Heard::Digest(_)) => self.agreed(),
-            Some(Heard::Lost) | None => false,
+        let has_replied = |node: NodeId| match self.replies.get(&node) {
+            Some(ReadReply::Record(_)) => true,
+            Some(ReadReply::Digest(_)) => self.agreed(),
+            Some(ReadReply::Lost) | None => false,
         };
         let placement = &self.target.policy.placement;
         let mut primaries = placement.readers(self.target.vnode.partition).iter();
@@ -83,7 +83,10 @@ impl ReadState {
         // A replica that lacks one of the values sends its record, even if it was asked for a
         // digest. So if all replies agree and one of them is a digest, no value is missing. If they
         // differ, a digest proves nothing.
-        let has_digest = self.heard.values().any(|h| matches!(h, Heard::Digest(_)));
+        let has_digest = self
+            .replies
+            .values()
+            .any(|h| matches!(h, ReadReply::Digest(_)));
         if has_digest && self.agreed() {
             let record = self.records().find(|(_, record)| !record.is_empty());
             return record.map_or_else(DotSet::new, |(_, record)| session.outdated_in(record));
@@ -104,7 +107,7 @@ impl ReadState {
         let primaries: Vec<NodeId> = primaries.map(|(node, _)| node).collect();
         let placement = &self.target.policy.placement;
         let all = placement.readers(self.target.vnode.partition).len();
-        if primaries.len() > all / 2 || (self.guarantees.asked && !self.is_waiting()) {
+        if primaries.len() > all / 2 || (self.guarantees.has_escalated && !self.is_waiting()) {
             let reports = primaries.iter().map(|node| {
                 let report = self.removed.get(node);
                 report.cloned().unwrap_or_default()
@@ -133,36 +136,36 @@ impl ReadState {
 
     /// Returns which further replicas to ask for the missing values. Asks none until the quorum has
     /// replied.
-    pub(super) fn ask_for_session(&mut self, now: Time) -> Vec<Ask> {
+    pub(super) fn query_for_session(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.reply_state() != QuorumState::Reached || !self.is_behind_session() {
             return Vec::new();
         }
-        self.guarantees.asked = true;
-        let mut asks = self.escalate(now);
+        self.guarantees.has_escalated = true;
+        let mut queries = self.escalate(now);
         for node in std::mem::take(&mut self.guarantees.elsewhere) {
-            asks.push(self.ask(now, node, false));
+            queries.push(self.query(now, node, false));
         }
         let is_missing = |session: &Session| !self.unaccounted(session).is_empty();
         // Fallbacks come last, because their hints contain only writes that some replica has
         // missed.
-        if asks.is_empty()
+        if queries.is_empty()
             && !self.is_waiting()
-            && self.needed.session.as_deref().is_some_and(is_missing)
+            && self.requirements.session.as_deref().is_some_and(is_missing)
             && let Some(place) = self.primaries.first().copied()
         {
             let rest = self.reachable_fallbacks.iter().copied();
             let rest: Vec<_> = rest.filter(|f| !self.fallbacks.has(f.node)).collect();
             for fallback in rest {
-                asks.push(self.ask_in_place_of(now, fallback, place));
+                queries.push(self.query_in_place_of(now, fallback, place));
             }
         }
-        asks
+        queries
     }
 
     /// Whether a fallback whose hints the session needs has not returned them. No primary is asked
     /// before, because a hint could be handed off between the two replies.
     pub(super) fn awaits_hint_holders(&self) -> bool {
-        let has_replied = |node| matches!(self.heard.get(&node), Some(Heard::Record(_)));
+        let has_replied = |node| matches!(self.replies.get(&node), Some(ReadReply::Record(_)));
         !self
             .guarantees
             .hint_holders
@@ -171,7 +174,7 @@ impl ReadState {
     }
 
     /// Asks the fallbacks whose hints the session needs, unless that was done before.
-    pub(super) fn ask_hint_holders(&mut self, now: Time) -> Vec<Ask> {
+    pub(super) fn query_hint_holders(&mut self, now: Time) -> Vec<ReplicaQuery> {
         let placement = &self.target.policy.placement;
         let Some(place) = placement
             .readers(self.target.vnode.partition)
@@ -181,10 +184,10 @@ impl ReadState {
             return Vec::new();
         };
         let mut holders = self.guarantees.hint_holders.clone();
-        holders.retain(|holder| !self.asked.contains_key(&holder.node));
+        holders.retain(|holder| !self.attempts.contains_key(&holder.node));
         holders
             .into_iter()
-            .map(|holder| self.ask_in_place_of(now, holder, place))
+            .map(|holder| self.query_in_place_of(now, holder, place))
             .collect()
     }
 
@@ -197,7 +200,7 @@ impl ReadState {
     }
 
     pub(super) fn has_truncated_session(&self) -> bool {
-        self.needed
+        self.requirements
             .session
             .as_deref()
             .is_some_and(Session::is_truncated)
@@ -209,9 +212,9 @@ impl ReadState {
         let mut primaries = self.primary_records();
         if session.is_truncated()
             && !self
-                .heard
+                .replies
                 .values()
-                .any(|heard| matches!(heard, Heard::Digest(_)))
+                .any(|replies| matches!(replies, ReadReply::Digest(_)))
             && primaries.all(|(_, theirs)| theirs == record)
         {
             return session.converged(rules, record, now_ms);
@@ -222,12 +225,12 @@ impl ReadState {
     }
 
     /// Whether the read asked more replicas than it needed, because of its client's session.
-    pub(crate) fn asked_for_session(&self) -> bool {
-        self.guarantees.asked
+    pub(crate) fn escalated_for_session(&self) -> bool {
+        self.guarantees.has_escalated
     }
 
     fn is_waiting(&self) -> bool {
-        self.asked.keys().any(|node| self.awaits(*node))
+        self.attempts.keys().any(|node| self.awaits(*node))
     }
 
     /// Whether the session guarantees are met, for a read whose quorum has replied.

@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use quorate_causal::{Dot, DotSet, Record};
 use quorate_ring::NodeId;
 
-use super::{Ask, ReadState};
+use super::{ReadState, ReplicaQuery};
 use crate::replica::session::live_dots;
 use crate::time::Time;
 
@@ -31,7 +31,7 @@ impl ReadState {
     }
 
     /// Returns which primaries to ask again because of the hints that have arrived.
-    pub(super) fn ask_about_hints(&mut self, now: Time) -> Vec<Ask> {
+    pub(super) fn query_about_hints(&mut self, now: Time) -> Vec<ReplicaQuery> {
         let hinted = self.hinted_dots();
         if hinted.is_empty() {
             return Vec::new();
@@ -40,21 +40,21 @@ impl ReadState {
             let mut lacking = hinted.clone();
             lacking.subtract(&live_dots(record));
             lacking.subtract(record.tombstones());
-            if let Some(asked) = self.asked.get(node) {
-                lacking.subtract(&asked.hinted_dots);
+            if let Some(attempt) = self.attempts.get(node) {
+                lacking.subtract(&attempt.hinted_dots);
             }
             !lacking.is_empty()
         };
         let again = self.primary_records().filter(lacks_a_value);
         let again: Vec<NodeId> = again.map(|(node, _)| node).collect();
-        let asks = again.into_iter().map(|node| {
-            self.heard.remove(&node);
-            if let Some(asked) = self.asked.get_mut(&node) {
-                asked.repeats += 1;
+        let queries = again.into_iter().map(|node| {
+            self.replies.remove(&node);
+            if let Some(attempt) = self.attempts.get_mut(&node) {
+                attempt.repeats += 1;
             }
-            self.ask(now, node, false)
+            self.query(now, node, false)
         });
-        asks.collect()
+        queries.collect()
     }
 
     /// The part of a replica's record that the read uses. This leaves out the values that the read

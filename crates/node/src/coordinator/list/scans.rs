@@ -19,8 +19,8 @@ use crate::context::{Local, NodeContext, Waiter};
 use crate::coordinator::list::state::{
     ListQuery, ListState, ListedKey, NodeScan, Page, PageRepair,
 };
-use crate::coordinator::terms::Terms;
-use crate::coordinator::{Accepted, Coordinator, RequestKind, Timer, accept};
+use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::{Coordinator, RequestContext, RequestKind, Timer, validation};
 use crate::permissions::Permission;
 use crate::replica::decode;
 use crate::replica::read::scan;
@@ -42,18 +42,18 @@ impl Coordinator {
     pub(crate) fn begin_list(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         list: List,
         change: Option<(BucketRequest, u32)>,
     ) -> Result<(), Refusal> {
-        accept::list(&list)?;
+        validation::list(&list)?;
         cx.buckets.check_superseded(&list.bucket)?;
-        let now = accepted.began;
+        let now = request_cx.began;
         let (bucket, policy) = cx.buckets.resolve(&list.bucket);
         policy.placement.check_readable(&list.bucket)?;
         let range = range_of(&list);
         if range.is_empty() {
-            self.send_answer(cx, accepted, Answer::Listed(Listing::default()));
+            self.send_answer(cx, request_cx, Answer::Listed(Listing::default()));
             return Ok(());
         }
         let all = cx.layouts.partitions();
@@ -73,7 +73,7 @@ impl Coordinator {
         let mut is_strict = change.is_some() || policy.is_linearizable();
         for partition in partitions.map(Partition) {
             let replicas = policy.placement.readers(partition);
-            let terms = Terms {
+            let requirements = QuorumRequirements {
                 placement: &policy.placement,
                 partition,
                 defaults: &policy.defaults,
@@ -82,7 +82,7 @@ impl Coordinator {
                 origin: None,
                 homes: &[],
             };
-            let read = terms.read()?;
+            let read = requirements.read()?;
             is_strict |= read.is_strict();
             // Only primaries answer scans.
             let needed = read.r.and(read.pr);
@@ -116,8 +116,8 @@ impl Coordinator {
         };
         let mut state = ListState::new(asked, parts.into_iter());
         state.change = change;
-        let deadline = accepted.deadline;
-        let id = self.start(cx, accepted, RequestKind::List(Box::new(state)));
+        let deadline = request_cx.deadline;
+        let id = self.start(cx, request_cx, RequestKind::List(Box::new(state)));
         let escalates_at = now.after(cx.config.limits.list_escalation_timeout);
         if escalates_at < deadline {
             self.timers.insert((escalates_at, id, Timer::Escalation));
@@ -137,7 +137,7 @@ impl Coordinator {
             if asks.is_empty() {
                 break;
             }
-            self.ask_scans(cx, id, asks);
+            self.send_scans(cx, id, asks);
         }
         let Some(list) = self.list_state(id) else {
             return;
@@ -145,7 +145,7 @@ impl Coordinator {
         match list.quorum_state() {
             QuorumState::Pending => {}
             QuorumState::Unreachable => {
-                let answer = list.without_quorum(QuorumFailure::Unreachable);
+                let answer = list.quorum_failure(QuorumFailure::Unreachable);
                 self.finish(cx, id, answer);
             }
             QuorumState::Reached => self.build_page(cx, id),
@@ -159,7 +159,7 @@ impl Coordinator {
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let trace = state.accepted.trace;
+        let trace = state.request_cx.trace;
         let RequestKind::List(list) = &mut state.kind else {
             return;
         };
@@ -238,17 +238,17 @@ impl Coordinator {
         if !asks.is_empty() {
             cx.emit(Event::ListEscalated);
         }
-        self.ask_scans(cx, id, asks);
+        self.send_scans(cx, id, asks);
         self.advance_list(cx, id);
     }
 
     /// Sends scans to nodes.
-    fn ask_scans(&mut self, cx: &mut NodeContext, id: RequestId, asks: Vec<NodeScan>) {
+    fn send_scans(&mut self, cx: &mut NodeContext, id: RequestId, asks: Vec<NodeScan>) {
         let (me, all) = (cx.config.me, cx.layouts.partitions());
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let (deadline, trace) = (state.accepted.deadline, state.accepted.trace);
+        let (deadline, trace) = (state.request_cx.deadline, state.request_cx.trace);
         let RequestKind::List(list) = &mut state.kind else {
             return;
         };

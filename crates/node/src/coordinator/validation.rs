@@ -11,7 +11,7 @@ use quorate_protocol::{
 
 use crate::config::Limits;
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::{Accepted, Coordinator};
+use crate::coordinator::{Coordinator, RequestContext};
 
 /// How many requests may be under way beyond the limit for clients. They are for the status, and
 /// for reads of the cluster's own data. So an overloaded node still reports its status, and still
@@ -26,12 +26,12 @@ impl Coordinator {
         reply_to: ReplyTo,
         header: &Header,
         request: &Request,
-    ) -> Result<Accepted, Refusal> {
+    ) -> Result<RequestContext, Refusal> {
         if self.is_draining() {
             return Err(Refusal::Draining);
         }
         let timeout = self.check(cx, header, request)?;
-        Ok(Accepted {
+        Ok(RequestContext {
             reply_to,
             began: cx.now,
             deadline: cx.now.after(timeout),
@@ -65,7 +65,7 @@ impl Coordinator {
         match request {
             Request::Write(write) => {
                 self::write(write, limits)?;
-                lock_is_alone(header, write)?;
+                check_lock_request(header, write)?;
             }
             Request::Get(get) => {
                 names(&get.bucket, &get.key)?;
@@ -75,8 +75,8 @@ impl Coordinator {
         }
         reserved(header, request)?;
         let timeout = timeout(header, limits)?;
-        let is_own_read = !request.is_write() && request.buckets().any(is_own);
-        let is_overloaded = if is_own_read {
+        let is_system_read = !request.is_write() && request.buckets().any(is_system_bucket);
+        let is_overloaded = if is_system_read {
             self.requests.len() >= limits.requests_max + RESERVED_REQUESTS
         } else {
             self.requests.len() >= limits.requests_max || self.is_out_of_memory(cx)
@@ -98,18 +98,18 @@ impl Coordinator {
     pub(crate) fn lacks_room_for_value(&self, cx: &NodeContext, id: RequestId) -> bool {
         let get = self
             .read_state(id)
-            .filter(|read| read.purpose.belongs_to().is_none());
-        if get.is_none_or(|get| is_own(&get.target.bucket)) {
+            .filter(|read| read.purpose.parent_write().is_none());
+        if get.is_none_or(|get| is_system_bucket(&get.target.bucket)) {
             return false;
         }
         let read_bytes = cx.replica.read_bytes_in_use();
         let is_full = read_bytes >= cx.config.limits.response_bytes_max;
-        (self.requests[&id].accepted.uses_response_memory && is_full) || self.is_out_of_memory(cx)
+        (self.requests[&id].request_cx.uses_response_memory && is_full) || self.is_out_of_memory(cx)
     }
 }
 
 /// Whether a bucket holds the cluster's own data.
-fn is_own(bucket: &str) -> bool {
+fn is_system_bucket(bucket: &str) -> bool {
     Superseded::bucket_of(bucket).starts_with(RESERVED_PREFIX)
 }
 
@@ -226,7 +226,7 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Refusal> {
 }
 
 /// Rejects a lock operation that is combined with anything else.
-fn lock_is_alone(header: &Header, write: &Write) -> Result<(), Refusal> {
+fn check_lock_request(header: &Header, write: &Write) -> Result<(), Refusal> {
     let Some(lock) = write
         .keys
         .iter()

@@ -7,36 +7,37 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumSpec, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::read::state::{Purpose, ReadState};
-use crate::coordinator::terms::ReadTerms;
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::read::state::{ReadPurpose, ReadState};
+use crate::coordinator::requirements::ReadRequirements;
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 
 impl Coordinator {
     /// Begins a read of a key's replicas.
     pub(crate) fn read(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        request_cx: RequestContext,
         target: Target,
-        needed: ReadTerms,
-        purpose: Purpose,
+        requirements: ReadRequirements,
+        purpose: ReadPurpose,
     ) -> Result<RequestId, Refusal> {
         let placement = target.policy.placement.clone();
         let partition = target.vnode.partition;
         let replicas = placement.readers(partition);
         placement.check_readable(&target.bucket)?;
-        check_readable(cx, &target, &needed)?;
+        check_readable(cx, &target, &requirements)?;
         // This node comes first, because reading its own record costs no message.
         let mut candidates = vec![cx.config.me];
         candidates.extend(cx.ranked(replicas, RpcKind::Read));
         // A fallback lacks the writes of the replica that was the owner before.
-        let needs_primaries = accepted.ownership.is_some() && cx.check_reachable(&needed.r).is_ok();
-        let sloppy = needed.sloppy && !needs_primaries;
-        let mut state = ReadState::new(target, needed, candidates, purpose);
+        let needs_primaries =
+            request_cx.ownership.is_some() && cx.check_reachable(&requirements.r).is_ok();
+        let sloppy = requirements.sloppy && !needs_primaries;
+        let mut state = ReadState::new(target, requirements, candidates, purpose);
         if sloppy {
             allow_fallbacks(cx, &mut state);
         }
-        let id = self.start(cx, accepted, RequestKind::Read(state));
+        let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);
         self.watch_read(cx, id);
         Ok(id)
@@ -57,17 +58,21 @@ pub(crate) fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
 }
 
 /// Refuses a read whose quorums the reachable nodes cannot meet.
-fn check_readable(cx: &NodeContext, target: &Target, needed: &ReadTerms) -> Result<(), Refusal> {
+fn check_readable(
+    cx: &NodeContext,
+    target: &Target,
+    requirements: &ReadRequirements,
+) -> Result<(), Refusal> {
     let up = |n: NodeId| cx.is_up(n) || n == cx.config.me;
-    let met = |needed: &QuorumSpec| needed.quorum_state(up, |_| false) == QuorumState::Reached;
-    if !met(&needed.pr) {
-        cx.check_reachable(&needed.pr)?;
+    let met = |quorum: &QuorumSpec| quorum.quorum_state(up, |_| false) == QuorumState::Reached;
+    if !met(&requirements.pr) {
+        cx.check_reachable(&requirements.pr)?;
     }
-    if met(&needed.r) {
+    if met(&requirements.r) {
         Ok(())
-    } else if needed.sloppy {
-        cx.check_reachable_sloppy(target, &needed.r)
+    } else if requirements.sloppy {
+        cx.check_reachable_sloppy(target, &requirements.r)
     } else {
-        cx.check_reachable(&needed.r)
+        cx.check_reachable(&requirements.r)
     }
 }

@@ -19,7 +19,7 @@ const STOPPING_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The planned stops of this node and of others.
 #[derive(Default)]
-pub(crate) struct Stops {
+pub(crate) struct ShutdownState {
     is_draining: bool,
     /// The nodes that have not confirmed yet that this node may stop, and the ids of the messages
     /// to them.
@@ -29,9 +29,9 @@ pub(crate) struct Stops {
     stopping: Vec<(NodeId, RequestId, BTreeSet<RequestId>)>,
 }
 
-impl Stops {
+impl ShutdownState {
     /// Tells a node that this one is about to stop, if it is.
-    pub(crate) fn tell(&mut self, cx: &mut NodeContext, node: NodeId) {
+    pub(crate) fn announce(&mut self, cx: &mut NodeContext, node: NodeId) {
         if self.is_draining {
             let id = cx.call(node, ReplicaRequest::Stopping);
             self.unconfirmed.insert(node, id);
@@ -54,20 +54,20 @@ impl Stops {
 impl Coordinator {
     /// The node shuts down: it accepts no more requests, and tells the other nodes.
     pub(crate) fn drain(&mut self, cx: &mut NodeContext) {
-        self.stops.is_draining = true;
+        self.shutdown.is_draining = true;
         for node in cx.reachable.clone() {
-            self.stops.tell(cx, node);
+            self.shutdown.announce(cx, node);
         }
     }
 
     pub(crate) fn is_draining(&self) -> bool {
-        self.stops.is_draining
+        self.shutdown.is_draining
     }
 
     /// Whether the node shuts down, and no request depends on it any more.
     pub(crate) fn is_drained(&self) -> bool {
         let has_answered = self.requests.is_empty() && self.reservations.is_empty();
-        self.is_draining() && self.stops.unconfirmed.is_empty() && has_answered
+        self.is_draining() && self.shutdown.unconfirmed.is_empty() && has_answered
     }
 
     /// Another node is about to stop.
@@ -78,12 +78,12 @@ impl Coordinator {
         }
         let ids = self.requests.keys().copied();
         let forwarded = ids.filter(|id| self.is_forwarded_to(*id, from)).collect();
-        self.stops.stopping.push((from, id, forwarded));
+        self.shutdown.stopping.push((from, id, forwarded));
     }
 
     /// Confirms the stops of the nodes that have answered all forwarded requests.
-    pub(crate) fn confirm_stops(&mut self, cx: &mut NodeContext) {
-        for (node, id, mut forwarded) in std::mem::take(&mut self.stops.stopping) {
+    pub(crate) fn confirm_shutdowns(&mut self, cx: &mut NodeContext) {
+        for (node, id, mut forwarded) in std::mem::take(&mut self.shutdown.stopping) {
             while let Some(first) = forwarded.first()
                 && !self.is_forwarded_to(*first, node)
             {
@@ -92,7 +92,7 @@ impl Coordinator {
             if forwarded.is_empty() {
                 cx.send(node, Message::Reply(id, ReplicaReply::Done));
             } else {
-                self.stops.stopping.push((node, id, forwarded));
+                self.shutdown.stopping.push((node, id, forwarded));
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::replica::session::Session;
 
 /// The quorums and options of a read.
 #[derive(Clone, Debug)]
-pub(crate) struct ReadTerms {
+pub(crate) struct ReadRequirements {
     /// How many must answer.
     pub(crate) r: QuorumSpec,
     /// How many of these must be primaries.
@@ -28,7 +28,7 @@ pub(crate) struct ReadTerms {
     pub(crate) session: Option<Arc<Session>>,
 }
 
-impl ReadTerms {
+impl ReadRequirements {
     /// Whether a replica that may have lost acknowledged writes must refuse this read. A read with
     /// `r=1` and without a session may miss writes anyway, so any replica may answer it.
     pub(crate) fn is_strict(&self) -> bool {
@@ -38,7 +38,7 @@ impl ReadTerms {
 
 /// The quorums and options of a write.
 #[derive(Clone, Debug)]
-pub(crate) struct WriteTerms {
+pub(crate) struct WriteRequirements {
     /// How many replicas must have the write. If `sloppy` is true, fallbacks may take the place of
     /// primaries.
     pub(crate) w: QuorumSpec,
@@ -59,16 +59,16 @@ pub(crate) struct WriteTerms {
     pub(crate) session: Option<Arc<Session>>,
 }
 
-impl WriteTerms {
+impl WriteRequirements {
     /// Whether an acknowledgement from this replica can help to meet the terms.
-    pub(crate) fn needs_answer_of(&self, node: NodeId) -> bool {
+    pub(crate) fn needs_ack_from(&self, node: NodeId) -> bool {
         let all = [&self.w, &self.pw, &self.dw];
         all.iter().any(|needed| needed.counts(node))
     }
 }
 
 /// What determines the quorums of a request.
-pub(crate) struct Terms<'a> {
+pub(crate) struct QuorumRequirements<'a> {
     pub(crate) placement: &'a Placement,
     pub(crate) partition: Partition,
     pub(crate) defaults: &'a BucketDefaults,
@@ -81,14 +81,14 @@ pub(crate) struct Terms<'a> {
     pub(crate) homes: &'a [u16],
 }
 
-impl<'a> Terms<'a> {
+impl<'a> QuorumRequirements<'a> {
     /// The terms of a request about this key.
     pub(crate) fn new(
         target: &'a Target,
         options: &'a Options,
         session: Option<&'a Arc<Session>>,
     ) -> Self {
-        Terms {
+        QuorumRequirements {
             placement: &target.policy.placement,
             partition: target.vnode.partition,
             defaults: &target.policy.defaults,
@@ -100,15 +100,15 @@ impl<'a> Terms<'a> {
     }
 
     /// The quorum for one parameter of the request, among these replicas.
-    fn one(
+    fn quorum_spec(
         &self,
         replicas: &[ReplicaNode],
         name: &str,
-        asked: Option<Quorum>,
+        requested: Option<Quorum>,
         default: Quorum,
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
-        let quorum = self.quorum(replicas, asked, default);
+        let quorum = self.quorum(replicas, requested, default);
         let in_region = |region| QuorumSpec::new(name, quorum, replicas, region, may_be_zero);
         let own = in_region(self.placement.region());
         let Some(origin) = self.origin.filter(|_| quorum == Quorum::Local) else {
@@ -138,37 +138,37 @@ impl<'a> Terms<'a> {
     }
 
     /// The quorum for a parameter of a read, among the replicas that answer reads.
-    fn reading(
+    fn read_quorum(
         &self,
         name: &str,
-        asked: Option<Quorum>,
+        requested: Option<Quorum>,
         default: Quorum,
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let replicas = self.placement.readers_with_dead(self.partition);
-        self.one(replicas, name, asked, default, may_be_zero)
+        self.quorum_spec(replicas, name, requested, default, may_be_zero)
     }
 
     /// The quorum for a parameter of a write. It consists of one quorum in each live layout that
     /// has replicas.
-    fn writing(
+    fn write_quorum(
         &self,
         name: &str,
-        asked: Option<Quorum>,
+        requested: Option<Quorum>,
         default: Quorum,
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let mut all = QuorumSpec::default();
         let layouts = self.placement.writers(self.partition);
         for replicas in layouts.filter(|replicas| !replicas.is_empty()) {
-            all = all.and(self.one(replicas, name, asked, default, may_be_zero)?);
+            all = all.and(self.quorum_spec(replicas, name, requested, default, may_be_zero)?);
         }
         Ok(all)
     }
 
     /// Describes the quorums for an explanation, for example `w=2 of 3`. A quorum that can never be
     /// met is left out, because the request is refused anyway.
-    pub(crate) fn words(&self, reads: bool, writes: bool) -> Vec<String> {
+    pub(crate) fn describe(&self, reads: bool, writes: bool) -> Vec<String> {
         let (options, defaults) = (self.options, self.defaults);
         let all = [
             (reads, false, "r", options.r, defaults.r),
@@ -177,15 +177,15 @@ impl<'a> Terms<'a> {
             (writes, true, "pw", options.pw, defaults.pw),
             (writes, true, "dw", options.dw, defaults.dw),
         ];
-        let asked = all.into_iter().filter(|(applies, ..)| *applies);
+        let requested = all.into_iter().filter(|(applies, ..)| *applies);
         let replicas = self.placement.readers_with_dead(self.partition);
-        let quorums = asked.filter_map(|(_, writes, name, asked, default)| {
+        let quorums = requested.filter_map(|(_, writes, name, requested, default)| {
             let needed = if writes {
-                self.writing(name, asked, default, true).ok()?
+                self.write_quorum(name, requested, default, true).ok()?
             } else {
-                self.reading(name, asked, default, true).ok()?
+                self.read_quorum(name, requested, default, true).ok()?
             };
-            needed.words(name, self.quorum(replicas, asked, default), replicas)
+            needed.words(name, self.quorum(replicas, requested, default), replicas)
         });
         let needs_home = self.needed_home(replicas).is_some() || (writes && !self.homes.is_empty());
         let home = needs_home.then(|| "a majority in another home region".to_owned());
@@ -193,11 +193,11 @@ impl<'a> Terms<'a> {
     }
 
     /// The quorums and options of a read.
-    pub(crate) fn read(&self) -> Result<ReadTerms, Refusal> {
-        let r = self.reading("r", self.options.r, self.defaults.r, false)?;
-        Ok(ReadTerms {
+    pub(crate) fn read(&self) -> Result<ReadRequirements, Refusal> {
+        let r = self.read_quorum("r", self.options.r, self.defaults.r, false)?;
+        Ok(ReadRequirements {
             r: self.with_home(r, self.placement.readers_with_dead(self.partition)),
-            pr: self.reading("pr", self.options.pr, self.defaults.pr, true)?,
+            pr: self.read_quorum("pr", self.options.pr, self.defaults.pr, true)?,
             sloppy: self.sloppy(),
             options: *self.options,
             session: self.session.cloned(),
@@ -207,7 +207,8 @@ impl<'a> Terms<'a> {
     /// Whether a read of a linearizable bucket asks for more replicas than a majority.
     pub(crate) fn exceeds_read_majority(&self) -> bool {
         let replicas = self.placement.readers_with_dead(self.partition);
-        let exceeds = |asked, default| self.quorum(replicas, asked, default) != Quorum::Majority;
+        let exceeds =
+            |requested, default| self.quorum(replicas, requested, default) != Quorum::Majority;
         exceeds(self.options.r, self.defaults.r) || exceeds(self.options.pr, self.defaults.pr)
     }
 
@@ -217,11 +218,16 @@ impl<'a> Terms<'a> {
 
     /// The quorum that the request asks for, or else the default. In a linearizable bucket, it is
     /// at least a majority (rule L2).
-    fn quorum(&self, replicas: &[ReplicaNode], asked: Option<Quorum>, default: Quorum) -> Quorum {
+    fn quorum(
+        &self,
+        replicas: &[ReplicaNode],
+        requested: Option<Quorum>,
+        default: Quorum,
+    ) -> Quorum {
         // If a key has fewer replicas than the default asks for, all of them are enough. Otherwise
         // a cluster of two nodes could refuse all requests.
-        let quorum = match (asked, default) {
-            (Some(asked), _) => asked,
+        let quorum = match (requested, default) {
+            (Some(requested), _) => requested,
             (None, Quorum::Count(count)) => Quorum::Count(count.min(replicas.len() as u8)),
             (None, default) => default,
         };
@@ -237,13 +243,13 @@ impl<'a> Terms<'a> {
     }
 
     /// The quorums and options of a write.
-    pub(crate) fn write(&self) -> Result<WriteTerms, Refusal> {
-        let w = self.writing("w", self.options.w, self.defaults.w, false)?;
+    pub(crate) fn write(&self) -> Result<WriteRequirements, Refusal> {
+        let w = self.write_quorum("w", self.options.w, self.defaults.w, false)?;
         let layouts = self.placement.writers(self.partition);
         let w = layouts.fold(w, |w, replicas| self.with_home(w, replicas));
-        let pw = self.writing("pw", self.options.pw, self.defaults.pw, true)?;
-        let dw = self.writing("dw", self.options.dw, self.defaults.dw, true)?;
-        Ok(WriteTerms {
+        let pw = self.write_quorum("pw", self.options.pw, self.defaults.pw, true)?;
+        let dw = self.write_quorum("dw", self.options.dw, self.defaults.dw, true)?;
+        Ok(WriteRequirements {
             w,
             pw,
             sloppy: self.sloppy(),
@@ -258,27 +264,27 @@ impl<'a> Terms<'a> {
 
 /// The quorums and options of a write to these keys. Their buckets may have different defaults, and
 /// the write meets all of them.
-pub(crate) fn write_terms<'a>(
+pub(crate) fn write_requirements<'a>(
     targets: impl Iterator<Item = &'a Target>,
     options: &Options,
     session: Option<&Arc<Session>>,
-) -> Result<WriteTerms, Refusal> {
+) -> Result<WriteRequirements, Refusal> {
     let mut buckets = BTreeSet::new();
-    let mut all: Option<WriteTerms> = None;
+    let mut all: Option<WriteRequirements> = None;
     for target in targets {
         if !buckets.insert(target.id) {
             continue;
         }
         target.policy.placement.check_writable(&target.bucket)?;
-        let terms = Terms::new(target, options, session).write()?;
+        let requirements = QuorumRequirements::new(target, options, session).write()?;
         all = Some(match all {
-            None => terms,
-            Some(all) => WriteTerms {
-                w: all.w.and(terms.w),
-                pw: all.pw.and(terms.pw),
-                dw: all.dw.and(terms.dw),
-                sloppy: all.sloppy && terms.sloppy,
-                durable: all.durable || terms.durable,
+            None => requirements,
+            Some(all) => WriteRequirements {
+                w: all.w.and(requirements.w),
+                pw: all.pw.and(requirements.pw),
+                dw: all.dw.and(requirements.dw),
+                sloppy: all.sloppy && requirements.sloppy,
+                durable: all.durable || requirements.durable,
                 ..all
             },
         });

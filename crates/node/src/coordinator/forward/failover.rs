@@ -9,14 +9,14 @@ use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::candidates::current_candidates;
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::waiting::Stage;
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 
 impl Coordinator {
     /// Forwards a request to the first of these nodes that accepts it.
     pub(crate) fn forward(
         &mut self,
         cx: &mut NodeContext,
-        mut accepted: Accepted,
+        mut request_cx: RequestContext,
         mut state: ForwardState,
     ) -> Result<(), Refusal> {
         let request = &state.request;
@@ -24,9 +24,9 @@ impl Coordinator {
             // This explanation is needed only if no other node answers. An answer from another node
             // contains its own explanation.
             let target = cx.target(bucket, key);
-            accepted.explain_log = Some(Box::new(ExplainLog::of_request(
+            request_cx.explain_log = Some(Box::new(ExplainLog::of_request(
                 cx,
-                accepted.began,
+                request_cx.began,
                 &target,
                 request,
             )));
@@ -35,7 +35,7 @@ impl Coordinator {
         state.header.layout_version = cx.layouts.version();
         state.header.forwarded = true;
         let is_read = !request.is_write();
-        let id = self.start(cx, accepted, RequestKind::Forward(state));
+        let id = self.start(cx, request_cx, RequestKind::Forward(state));
         if is_read {
             self.hedging.deposit(&cx.config.limits);
         }
@@ -62,13 +62,13 @@ impl Coordinator {
                 forward.sent_at = now;
                 peer.stats.asked(now, id, forward.rpc_kind());
                 let header = Header {
-                    timeout_ms: remaining_ms(now, state.accepted.deadline),
+                    timeout_ms: remaining_ms(now, state.request_cx.deadline),
                     ..forward.header.clone()
                 };
                 let message = Message::Request(id, header, forward.request.clone());
                 cx.send(node, message);
-                if let Some(log) = &mut state.accepted.explain_log {
-                    log.passed_on(now, node);
+                if let Some(log) = &mut state.request_cx.explain_log {
+                    log.forwarded(now, node);
                 }
                 self.set_forward_timer(cx, id);
                 return true;
@@ -98,7 +98,7 @@ impl Coordinator {
             return self.finish(cx, id, answer);
         }
         if forward.may_wait_for_reconnect() {
-            let answer = forward.without_quorum(QuorumFailure::Unreachable);
+            let answer = forward.quorum_failure(QuorumFailure::Unreachable);
             if !self.awaits_reconnect(cx, id) {
                 self.finish(cx, id, answer);
             }
@@ -125,7 +125,7 @@ impl Coordinator {
             return;
         };
         let (header, request) = (forward.header, forward.request);
-        let id = self.wait(cx, state.accepted, header, request, Stage::Forwarding);
+        let id = self.wait(cx, state.request_cx, header, request, Stage::Forwarding);
         cx.enqueue(Local::Resume(id));
     }
 }

@@ -20,10 +20,10 @@ use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::read::state::Purpose;
-use crate::coordinator::terms::Terms;
-use crate::coordinator::write::plan::{FirstRead, PlannedKey, Writing};
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::read::state::ReadPurpose;
+use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::write::plan::{PlannedKey, ReadBeforeWrite, WritePlan};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::replica::units::BatchSize;
 use crate::replica::write::extensions::ExpiryRead;
 use crate::replica::{VnodeWrite, corrupt};
@@ -40,8 +40,8 @@ const OPTIONAL_READ_MAX: Duration = Duration::from_millis(500);
 
 /// The state of a write that reads some of its keys first.
 #[derive(Debug)]
-pub(crate) struct PrepareState {
-    pub(crate) writing: Writing,
+pub(crate) struct PreReadState {
+    pub(crate) write_plan: WritePlan,
     /// When the write begins, even if optional reads are still under way.
     reads_until: Time,
     /// The size of the values that the reads have found.
@@ -58,23 +58,23 @@ pub(crate) struct KeyRead {
     pub(crate) of: RequestId,
     pub(crate) read: RequestId,
     /// The result, or the answer of the read if it failed.
-    pub(crate) found: Result<Found, Answer>,
+    pub(crate) found: Result<KeyReadResult, Answer>,
     /// The explanation of the request, if the read has gone on with it.
     pub(crate) log: Option<Box<ExplainLog>>,
 }
 
 /// The result of a read that belongs to a write.
-pub(crate) struct Found {
+pub(crate) struct KeyReadResult {
     pub(crate) record: Record,
     /// Whether all replicas that were asked had the same values.
-    pub(crate) are_equal: bool,
+    pub(crate) replicas_agree: bool,
     /// Whether a primary has answered, and not only fallbacks.
     pub(crate) has_primary: bool,
     /// The fallbacks that have returned hints.
     pub(crate) hint_holders: Vec<NodeId>,
 }
 
-impl PrepareState {
+impl PreReadState {
     /// The reads that are under way for this write.
     pub(crate) fn reads(&self) -> impl Iterator<Item = RequestId> + '_ {
         self.reads.keys().copied()
@@ -92,8 +92,9 @@ impl PrepareState {
         if self.reads.len() >= READS_MAX {
             return None;
         }
-        let keys = &self.writing.keys;
-        let next = (self.next..keys.len()).find(|at| keys[*at].first_read != FirstRead::No);
+        let keys = &self.write_plan.keys;
+        let next =
+            (self.next..keys.len()).find(|at| keys[*at].read_before_write != ReadBeforeWrite::Skip);
         self.next = next.map_or(keys.len(), |at| at + 1);
         next
     }
@@ -101,26 +102,31 @@ impl PrepareState {
 
 impl Coordinator {
     /// Begins to read the keys of a write.
-    pub(crate) fn prepare(
+    pub(crate) fn begin_pre_read(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
-        writing: Writing,
+        request_cx: RequestContext,
+        write_plan: WritePlan,
     ) -> Result<(), Refusal> {
         // If the write cannot meet its quorums, refuse it before the reads.
-        Terms::new(writing.target(), &writing.options, writing.session.as_ref()).read()?;
-        if !writing.only_reads() {
-            self.check_writable(cx, writing.target(), &writing.terms()?)?;
+        QuorumRequirements::new(
+            write_plan.target(),
+            &write_plan.options,
+            write_plan.session.as_ref(),
+        )
+        .read()?;
+        if !write_plan.only_reads() {
+            self.check_writable(cx, write_plan.target(), &write_plan.requirements()?)?;
         }
-        let left = accepted.deadline.since(cx.now);
-        let state = PrepareState {
-            writing,
+        let left = request_cx.deadline.since(cx.now);
+        let state = PreReadState {
+            write_plan,
             reads_until: cx.now.after((left / 2).min(OPTIONAL_READ_MAX)),
             found: BatchSize::default(),
             next: 0,
             reads: SmallMap::new(),
         };
-        let id = self.start(cx, accepted, RequestKind::Prepare(Box::new(state)));
+        let id = self.start(cx, request_cx, RequestKind::PreRead(Box::new(state)));
         self.read_keys(cx, id);
         Ok(())
     }
@@ -137,63 +143,71 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (accepted, RequestKind::Write(begun)) = (state.accepted, state.kind) else {
+        let (request_cx, RequestKind::Write(begun)) = (state.request_cx, state.kind) else {
             unreachable!("only a write is passed to the replica");
         };
         let keys = begun.keys.into_iter().zip(write.keys);
         let mut keys = Vec::from_iter(keys.map(|(key, plan)| PlannedKey {
             target: key.target,
             plan,
-            first_read: FirstRead::No,
-            are_equal: false,
+            read_before_write: ReadBeforeWrite::Skip,
+            replicas_agree: false,
         }));
         for at in expired {
-            keys[*at].first_read = FirstRead::Optional;
+            keys[*at].read_before_write = ReadBeforeWrite::BestEffort;
             keys[*at].plan.expiry_read = ExpiryRead::Tried;
         }
-        let writing = Writing {
+        let write_plan = WritePlan {
             keys,
-            options: begun.terms.options,
+            options: begun.requirements.options,
             session: write.session,
             operation: begun.operation,
             bytes: begun.bytes,
         };
-        if let Err(refusal) = self.prepare(cx, accepted.clone(), writing) {
-            self.send_answer(cx, accepted, Answer::Refused(refusal));
+        if let Err(refusal) = self.begin_pre_read(cx, request_cx.clone(), write_plan) {
+            self.send_answer(cx, request_cx, Answer::Refused(refusal));
         }
     }
 
     /// Begins the reads that a write needs now. Begins the write once all keys are read.
     fn read_keys(&mut self, cx: &mut NodeContext, id: RequestId) {
         loop {
-            let Some(state) = self.prepare_state_mut(id) else {
+            let Some(state) = self.pre_read_state_mut(id) else {
                 return;
             };
             let Some(at) = state.next_read() else {
                 break;
             };
-            let (reads_until, writing) = (state.reads_until, &state.writing);
+            let (reads_until, write_plan) = (state.reads_until, &state.write_plan);
             let PlannedKey {
-                target, first_read, ..
-            } = &writing.keys[at];
-            let (target, must_read) = (target.clone(), *first_read == FirstRead::Needed);
+                target,
+                read_before_write,
+                ..
+            } = &write_plan.keys[at];
+            let (target, must_read) = (
+                target.clone(),
+                *read_before_write == ReadBeforeWrite::Required,
+            );
             if !must_read && reads_until <= cx.now {
                 continue;
             }
-            let terms = Terms::new(&target, &writing.options, writing.session.as_ref()).read();
-            let is_one = writing.keys.len() == 1;
-            let mut accepted = self.requests[&id].accepted.clone();
-            accepted.began = cx.now;
+            let requirements =
+                QuorumRequirements::new(&target, &write_plan.options, write_plan.session.as_ref())
+                    .read();
+            let is_one = write_plan.keys.len() == 1;
+            let mut request_cx = self.requests[&id].request_cx.clone();
+            request_cx.began = cx.now;
             // The explanation of a write to several keys has no room for all of their reads.
-            accepted.explain_log = accepted.explain_log.filter(|_| is_one);
+            request_cx.explain_log = request_cx.explain_log.filter(|_| is_one);
             if !must_read {
-                accepted.deadline = reads_until;
+                request_cx.deadline = reads_until;
             }
-            let begun = terms
-                .and_then(|needed| self.read(cx, accepted, target, needed, Purpose::Write(id)));
+            let begun = requirements.and_then(|requirements| {
+                self.read(cx, request_cx, target, requirements, ReadPurpose::Write(id))
+            });
             match begun {
                 Ok(read) => {
-                    if let Some(state) = self.prepare_state_mut(id) {
+                    if let Some(state) = self.pre_read_state_mut(id) {
                         state.reads.insert(read, at);
                     }
                 }
@@ -201,11 +215,11 @@ impl Coordinator {
                 Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
             }
         }
-        let is_done = |state: &&PrepareState| state.reads.is_empty();
-        let Some(state) = self.prepare_state(id).filter(is_done) else {
+        let is_done = |state: &&PreReadState| state.reads.is_empty();
+        let Some(state) = self.pre_read_state(id).filter(is_done) else {
             return;
         };
-        match self.answer_without_write(cx, &state.writing) {
+        match self.answer_without_write(cx, &state.write_plan) {
             Ok(None) => {}
             Ok(Some(answer)) => return self.finish(cx, id, answer),
             Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
@@ -213,19 +227,20 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (mut accepted, RequestKind::Prepare(prepared)) = (state.accepted, state.kind) else {
+        let (mut request_cx, RequestKind::PreRead(prepared)) = (state.request_cx, state.kind)
+        else {
             return;
         };
-        accepted.began = cx.now;
-        let mut writing = prepared.writing;
-        for key in &mut writing.keys {
+        request_cx.began = cx.now;
+        let mut write_plan = prepared.write_plan;
+        for key in &mut write_plan.keys {
             // The layouts may have changed during the reads.
             if let Some(target) = cx.updated_target(&key.target) {
                 key.target = target;
             }
         }
-        if let Err(refusal) = self.write(cx, accepted.clone(), writing) {
-            self.send_answer(cx, accepted, Answer::Refused(refusal));
+        if let Err(refusal) = self.write(cx, request_cx.clone(), write_plan) {
+            self.send_answer(cx, request_cx, Answer::Refused(refusal));
         }
     }
 
@@ -238,23 +253,26 @@ impl Coordinator {
             log,
         } = read;
         if let Some(state) = self.requests.get_mut(&id).filter(|_| log.is_some()) {
-            state.accepted.explain_log = log;
+            state.request_cx.explain_log = log;
         }
-        let Some(state) = self.prepare_state_mut(id) else {
+        let Some(state) = self.pre_read_state_mut(id) else {
             return;
         };
         let Some(at) = state.reads.remove(&read) else {
             return;
         };
-        let (key, now_ms) = (&mut state.writing.keys[at], cx.replica.wall_clock().now_ms);
+        let (key, now_ms) = (
+            &mut state.write_plan.keys[at],
+            cx.replica.wall_clock().now_ms,
+        );
         match found {
             Ok(found) if !found.has_primary && !key.plan.accepts_hints(&found.record, now_ms) => {
                 let refusal = cx.no_primary(&key.target);
                 return self.finish(cx, id, Answer::Refused(refusal));
             }
-            Ok(Found {
+            Ok(KeyReadResult {
                 record,
-                are_equal,
+                replicas_agree,
                 hint_holders,
                 ..
             }) => {
@@ -262,12 +280,12 @@ impl Coordinator {
                 if let Err(refusal) = state.found.add(&record, limit) {
                     return self.finish(cx, id, Answer::Refused(refusal));
                 }
-                (key.plan.read, key.are_equal) = (Some(record), are_equal);
-                if let Some(session) = &mut state.writing.session {
+                (key.plan.read, key.replicas_agree) = (Some(record), replicas_agree);
+                if let Some(session) = &mut state.write_plan.session {
                     Arc::make_mut(session).note_hints_on(hint_holders);
                 }
             }
-            Err(answer) if key.first_read == FirstRead::Needed => {
+            Err(answer) if key.read_before_write == ReadBeforeWrite::Required => {
                 return self.finish(cx, id, answer);
             }
             Err(_) => {}
@@ -283,48 +301,48 @@ impl Coordinator {
     fn answer_without_write(
         &self,
         cx: &NodeContext,
-        writing: &Writing,
+        write_plan: &WritePlan,
     ) -> Result<Option<Answer>, Refusal> {
         let now_ms = cx.replica.wall_clock().now_ms;
-        let session = writing.session.as_deref();
+        let session = write_plan.session.as_deref();
         let mut is_done = true;
         for PlannedKey {
             target,
             plan,
-            are_equal,
+            replicas_agree,
             ..
-        } in &writing.keys
+        } in &write_plan.keys
         {
             let Some(read) = &plan.read else {
                 is_done = false;
                 continue;
             };
             let held = plan.check_condition(&Record::new(), session, now_ms);
-            held.map_err(|refusal| match writing.keys.len() {
+            held.map_err(|refusal| match write_plan.keys.len() {
                 1 => refusal,
                 _ => refusal.of_key(&target.bucket, &target.key),
             })?;
             is_done &= plan
                 .rules
-                .has_nothing_to_do(&plan.write, read, *are_equal, now_ms)
+                .has_nothing_to_do(&plan.write, read, *replicas_agree, now_ms)
                 .map_err(corrupt)?;
         }
         if !is_done {
             return Ok(None);
         }
-        let answers = writing.keys.iter();
-        let answers = answers.map(|key| self.unwritten_answer(cx, writing, key));
+        let answers = write_plan.keys.iter();
+        let answers = answers.map(|key| self.unwritten_answer(cx, write_plan, key));
         let answer = Answer::Keys(answers.collect::<Result<_, Refusal>>()?);
-        let Some(session) = &writing.session else {
+        let Some(session) = &write_plan.session else {
             return Ok(Some(answer));
         };
-        let PlannedKey { target, plan, .. } = &writing.keys[0];
+        let PlannedKey { target, plan, .. } = &write_plan.keys[0];
         let read = plan.read.as_ref().expect("the key was read");
         let session = session.read(plan.rules, &session.without_removed(read), now_ms);
         Ok(Some(self.wrap_in_session(
             cx,
             target,
-            &writing.options,
+            &write_plan.options,
             &session,
             &answer,
         )))
@@ -334,12 +352,12 @@ impl Coordinator {
     fn unwritten_answer(
         &self,
         cx: &NodeContext,
-        writing: &Writing,
+        write_plan: &WritePlan,
         key: &PlannedKey,
     ) -> Result<KeyAnswer, Refusal> {
         let is_delete = key.plan.write.action == quorate_crdt::Action::Delete;
         let read = key.plan.read.as_ref().expect("the key was read");
-        let read = match &writing.session {
+        let read = match &write_plan.session {
             Some(session) => &session.without_removed(read),
             None => read,
         };
@@ -351,7 +369,7 @@ impl Coordinator {
         }
         let shown = self.show(cx, &key.target, read, cx.replica.wall_clock().now_ms)?;
         Ok(match shown {
-            KeyAnswer::Found(_) if !writing.options.return_body => written,
+            KeyAnswer::Found(_) if !write_plan.options.return_body => written,
             shown => shown,
         })
     }

@@ -5,11 +5,11 @@ use quorate_protocol::Refusal;
 use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
-use crate::coordinator::terms::WriteTerms;
-use crate::coordinator::write::plan::{PlannedKey, Writing};
+use crate::coordinator::requirements::WriteRequirements;
+use crate::coordinator::write::plan::{PlannedKey, WritePlan};
 use crate::coordinator::write::sloppy::explain_fallback;
 use crate::coordinator::write::state::WriteState;
-use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::replica::VnodeWrite;
 
 impl Coordinator {
@@ -18,11 +18,11 @@ impl Coordinator {
         &self,
         cx: &NodeContext,
         target: &Target,
-        terms: &WriteTerms,
+        requirements: &WriteRequirements,
     ) -> Result<(), Refusal> {
-        cx.check_reachable(&terms.pw)?;
-        for needed in [&terms.w, &terms.dw] {
-            if terms.sloppy {
+        cx.check_reachable(&requirements.pw)?;
+        for needed in [&requirements.w, &requirements.dw] {
+            if requirements.sloppy {
                 cx.check_reachable_sloppy(target, needed)?;
             } else {
                 cx.check_reachable(needed)?;
@@ -32,38 +32,38 @@ impl Coordinator {
     }
 
     /// Begins a write. This node's own replica makes it first, because only a replica can create
-    /// dots. [`Coordinator::on_written`] then sends it to the others.
+    /// dots. [`Coordinator::replicate`] then sends it to the others.
     pub(crate) fn write(
         &mut self,
         cx: &mut NodeContext,
-        mut accepted: Accepted,
-        writing: Writing,
+        mut request_cx: RequestContext,
+        write_plan: WritePlan,
     ) -> Result<(), Refusal> {
-        let terms = writing.terms()?;
-        let target = writing.target().clone();
-        for PlannedKey { target, .. } in &writing.keys {
+        let requirements = write_plan.requirements()?;
+        let target = write_plan.target().clone();
+        for PlannedKey { target, .. } in &write_plan.keys {
             if let Some(refusal) = cx.buckets.reject_stale(target.id, target.vnode.set) {
                 return Err(refusal);
             }
         }
         let primaries = self.unreachable_primaries(cx, &target);
-        let is_local_read = primaries.is_none() && writing.only_reads();
+        let is_local_read = primaries.is_none() && write_plan.only_reads();
         if !is_local_read {
-            self.check_writable(cx, &target, &terms)?;
+            self.check_writable(cx, &target, &requirements)?;
         }
-        check_room_and_clock(cx, &writing, &terms)?;
+        check_room_and_clock(cx, &write_plan, &requirements)?;
         // This comes after all checks, because a refused write must not create its bucket.
-        for key in writing.keys.iter().filter(|key| key.plan.write.adds()) {
-            cx.use_bucket(&key.target, &accepted.principals)?;
+        for key in write_plan.keys.iter().filter(|key| key.plan.write.adds()) {
+            cx.use_bucket(&key.target, &request_cx.principals)?;
         }
-        let mut state = WriteState::new(&writing, terms);
-        state.prefers_primaries = accepted.ownership.is_some();
+        let mut state = WriteState::new(&write_plan, requirements);
+        state.prefers_primaries = request_cx.ownership.is_some();
         state.is_local_read = is_local_read;
         let write = VnodeWrite {
             hint_for: primaries
                 .as_ref()
                 .map(|primaries| primaries.iter().map(|replica| replica.node).collect()),
-            ..vnode_write(cx, writing, &state.terms)
+            ..vnode_write(cx, write_plan, &state.requirements)
         };
         let placement = &target.policy.placement;
         if let Some(primaries) = primaries {
@@ -80,13 +80,13 @@ impl Coordinator {
             state.stores_copy = place.is_some();
             if let Some(place) = place {
                 state.fallbacks.add(me, *place);
-                if let Some(log) = &mut accepted.explain_log {
+                if let Some(log) = &mut request_cx.explain_log {
                     explain_fallback(&cx.layouts, log, me.node, place.node);
                 }
                 self.hint_writes += 1;
             }
         }
-        let id = self.start(cx, accepted, RequestKind::Write(state));
+        let id = self.start(cx, request_cx, RequestKind::Write(state));
         cx.enqueue(Local::Write(id, write));
         Ok(())
     }
@@ -95,15 +95,15 @@ impl Coordinator {
 /// Refuses a write for which the replicas have no room, or which needs a right clock.
 pub(crate) fn check_room_and_clock(
     cx: &NodeContext,
-    writing: &Writing,
-    terms: &WriteTerms,
+    write_plan: &WritePlan,
+    requirements: &WriteRequirements,
 ) -> Result<(), Refusal> {
-    for PlannedKey { target, plan, .. } in &writing.keys {
+    for PlannedKey { target, plan, .. } in &write_plan.keys {
         if plan.write.adds() {
             cx.replica.check_room_in(target.id)?;
-            cx.check_room_of_others(target, &terms.pw, false)?;
-            cx.check_room_of_others(target, &terms.w, terms.sloppy)?;
-            cx.check_room_of_others(target, &terms.dw, terms.sloppy)?;
+            cx.check_room_of_others(target, &requirements.pw, false)?;
+            cx.check_room_of_others(target, &requirements.w, requirements.sloppy)?;
+            cx.check_room_of_others(target, &requirements.dw, requirements.sloppy)?;
         }
         // Check the wall clock here too, because it may have jumped while a quorum was read.
         if plan.rules.properties().stores_time(&plan.write) {
@@ -114,18 +114,22 @@ pub(crate) fn check_room_and_clock(
 }
 
 /// The write as this node's own replica gets it.
-pub(crate) fn vnode_write(cx: &NodeContext, writing: Writing, terms: &WriteTerms) -> VnodeWrite {
+pub(crate) fn vnode_write(
+    cx: &NodeContext,
+    write_plan: WritePlan,
+    requirements: &WriteRequirements,
+) -> VnodeWrite {
     VnodeWrite {
         hint_for: None,
-        vnode: writing.target().vnode,
-        keys: writing.keys.into_iter().map(|key| key.plan).collect(),
-        session: terms.session.clone(),
-        durable: terms.durable,
-        not_before_ms: terms.session.as_ref().map_or(0, |session| {
+        vnode: write_plan.target().vnode,
+        keys: write_plan.keys.into_iter().map(|key| key.plan).collect(),
+        session: requirements.session.clone(),
+        durable: requirements.durable,
+        not_before_ms: requirements.session.as_ref().map_or(0, |session| {
             session.not_before_ms(cx.replica.wall_clock().now_ms)
         }),
         siblings_bytes_max: cx.config.limits.siblings_bytes_max,
-        answer_bytes_max: terms.options.answer_bytes_max,
+        answer_bytes_max: requirements.options.answer_bytes_max,
         tombstones_kept_ms: cx.config.limits.tombstone_gc_interval.as_millis() as u64,
     }
 }
