@@ -79,15 +79,15 @@ fn node_exposes_its_storage_only_to_the_driver() {
 #[test]
 fn coordinator() {
     let layers = &[
-        "BucketCheck Coordinator RequestContext RequestKind RequestState Subrequest Timer",
+        "ATTEMPTS_MAX BucketCheck Coordinator KeyRead KeyReadResult RequestContext RequestKind \
+         RequestState Subrequest Timer",
         "request_log requirements session validation waiting",
-        "list ownership read",
-        "explain reservations",
+        "admin list ownership read timers",
+        "dispatch explain operations reservations",
         "write",
-        "answers consensus locality steps",
+        "answers completion consensus locality",
         "forward",
-        "layout_change replies routing",
-        "admin",
+        "layout_change routing",
     ];
     assert_layers("node", &["coordinator"], layers);
 }

@@ -12,6 +12,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
+use crate::cluster::layouts::Layouts;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReplicaQuery;
@@ -148,11 +149,13 @@ impl ExplainLog {
     }
 
     /// From now on, `node` is a fallback for a primary.
-    pub(crate) fn add_fallback(&mut self, node: NodeId, name: &str, region: &str, primary: &str) {
+    pub(crate) fn add_fallback(&mut self, layouts: &Layouts, node: NodeId, primary: NodeId) {
+        let name = |node: NodeId| layouts.node(node).map_or("", |n| n.name.as_str());
+        let region = layouts.node(node).map_or("", |n| n.region.as_str());
         if self.observation(node).is_none() {
             self.explanation.replicas.push(ExplainedReplica {
-                fallback_for: Some(primary.to_owned()),
-                ..replica(name, region)
+                fallback_for: Some(name(primary).to_owned()),
+                ..replica(name(node), region)
             });
             self.observations.push(Observation {
                 node,

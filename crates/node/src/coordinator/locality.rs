@@ -13,7 +13,8 @@ use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::{Origin, Target};
 use crate::config::BucketDefaults;
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::write::plan::{DecodedOperations, Exclusive};
+use crate::coordinator::operations::DecodedOperations;
+use crate::coordinator::write::plan::Exclusive;
 
 /// Whether a node may forward a request to another region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

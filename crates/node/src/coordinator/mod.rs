@@ -9,7 +9,7 @@
 //! - `validation` checks requests, `routing` picks the coordinator, `requirements` has R and W.
 //! - `locality` keeps a request with a local quorum in its region.
 //! - `waiting` queues requests, also for `ownership` and `reservations`, two mutual exclusions.
-//! - `steps` and `replies` continue and end requests. `answers` builds the answers about keys.
+//! - `dispatch`, `timers` and `completion` continue and end requests. `answers` builds responses.
 //! - `layout_change` adapts the requests under way to topology changes.
 //! - `session`, `explain` and `request_log` have what only some requests need.
 //!
@@ -21,21 +21,23 @@
 
 pub(crate) mod admin;
 pub(crate) mod answers;
+pub(crate) mod completion;
 pub(crate) mod consensus;
+pub(crate) mod dispatch;
 pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod layout_change;
 pub(crate) mod list;
 pub(crate) mod locality;
+pub(crate) mod operations;
 pub(crate) mod ownership;
 pub(crate) mod read;
-pub(crate) mod replies;
 pub(crate) mod request_log;
 pub(crate) mod requirements;
 pub(crate) mod reservations;
 pub(crate) mod routing;
 pub(crate) mod session;
-pub(crate) mod steps;
+pub(crate) mod timers;
 pub(crate) mod validation;
 pub(crate) mod waiting;
 pub(crate) mod write;
@@ -45,6 +47,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_causal::Record;
 use quorate_protocol::{Answer, BucketRequest, OwnershipId, Principal, RequestId, Trace};
 use quorate_ring::NodeId;
 
@@ -66,10 +69,13 @@ use crate::coordinator::read::read_repair::ReadRepairs;
 use crate::coordinator::read::state::ReadState;
 use crate::coordinator::reservations::Reservations;
 use crate::coordinator::waiting::WaitingRequest;
-use crate::coordinator::write::pre_read::{KeyRead, PreReadState};
+use crate::coordinator::write::pre_read::PreReadState;
 use crate::coordinator::write::state::WriteState;
 use crate::small_map::SmallMap;
 use crate::time::Time;
+
+/// How often one request is sent to the same node while that node knows other layouts.
+pub(crate) const ATTEMPTS_MAX: u32 = 8;
 
 /// The requests that this node coordinates or forwards.
 pub(crate) struct Coordinator {
@@ -348,4 +354,26 @@ pub(crate) struct BucketCheck {
     pub(crate) request: (BucketRequest, u32),
     /// The answer of the listing: at most one key.
     pub(crate) found: Answer,
+}
+
+/// A read that belongs to a write has ended.
+pub(crate) struct KeyRead {
+    /// The write.
+    pub(crate) of: RequestId,
+    pub(crate) read: RequestId,
+    /// The result, or the answer of the read if it failed.
+    pub(crate) found: Result<KeyReadResult, Answer>,
+    /// The explanation of the request, if the read has gone on with it.
+    pub(crate) log: Option<Box<ExplainLog>>,
+}
+
+/// The result of a read that belongs to a write.
+pub(crate) struct KeyReadResult {
+    pub(crate) record: Record,
+    /// Whether all replicas that were asked had the same values.
+    pub(crate) replicas_agree: bool,
+    /// Whether a primary has answered, and not only fallbacks.
+    pub(crate) has_primary: bool,
+    /// The fallbacks that have returned hints.
+    pub(crate) hint_holders: Vec<NodeId>,
 }

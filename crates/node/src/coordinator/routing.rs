@@ -16,13 +16,12 @@ use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::candidates::{RoutingConstraints, candidates};
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::locality::{Locality, origin_of};
+use crate::coordinator::operations::{DecodedOperations, decode_operations, purpose_of};
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::reservations::ReservationDecision;
 use crate::coordinator::waiting::{Stage, WaitingRequest, wait_for_disk};
-use crate::coordinator::write::plan::{
-    DecodedOperations, Exclusive, decode_operations, purpose_of,
-};
+use crate::coordinator::write::plan::Exclusive;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::permissions::Permission;
 use crate::replica::session::Session;

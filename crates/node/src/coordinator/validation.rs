@@ -12,6 +12,7 @@ use quorate_protocol::{
 use crate::config::Limits;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::{Coordinator, RequestContext};
+use crate::replica::{VnodeWrite, Written};
 
 /// How many requests may be under way beyond the limit for clients. They are for the status, and
 /// for reads of the cluster's own data. So an overloaded node still reports its status, and still
@@ -105,6 +106,25 @@ impl Coordinator {
         let read_bytes = cx.replica.read_bytes_in_use();
         let is_full = read_bytes >= cx.config.limits.response_bytes_max;
         (self.requests[&id].request_cx.uses_response_memory && is_full) || self.is_out_of_memory(cx)
+    }
+
+    /// Whether there is no memory for the replies of this write. A small request may have large
+    /// replies, and many writes may have been accepted before the first one was made.
+    pub(crate) fn lacks_room_for_replies(&self, cx: &NodeContext, write: &VnodeWrite) -> bool {
+        let has_replies = write
+            .keys
+            .iter()
+            .any(|key| key.rules.properties().runs_commands(&key.write.action));
+        has_replies && self.bytes_in_flight > cx.config.limits.requests_bytes_max
+    }
+
+    /// Counts the memory for the replies of a write, which wait for its quorum.
+    pub(crate) fn count_replies(&mut self, id: RequestId, written: &[Written]) {
+        let bytes: usize = written.iter().map(|key| key.replies.len()).sum();
+        if let Some(write) = self.write_state_mut(id) {
+            write.bytes += bytes;
+            self.bytes_in_flight += bytes;
+        }
     }
 }
 

@@ -24,8 +24,9 @@ use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
 use crate::coordinator::admin::bucket_proposal::BucketChangeState;
-use crate::coordinator::layout_change::ATTEMPTS_MAX;
-use crate::coordinator::{BucketCheck, Coordinator, RequestContext, RequestKind, validation};
+use crate::coordinator::{
+    ATTEMPTS_MAX, BucketCheck, Coordinator, RequestContext, RequestKind, validation,
+};
 use crate::kinds::{DATABASE_KIND, is_database_name};
 use crate::levels::level_of;
 

@@ -14,9 +14,9 @@ use crate::coordinator::consensus::round::Round;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{check_group, targets_of};
-use crate::coordinator::write::pre_read::{KeyRead, KeyReadResult, READS_MAX};
+use crate::coordinator::write::pre_read::READS_MAX;
 use crate::coordinator::write::state::WriteState;
-use crate::coordinator::{Coordinator, RequestContext, RequestKind};
+use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 
 /// The state of a get or write that waits for the proposer of its vnode.

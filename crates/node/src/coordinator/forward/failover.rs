@@ -1,13 +1,14 @@
 //! Request forwarding with failover: tries one candidate for the coordinator after the other.
 
 use quorate_protocol::{Answer, Header, Message, Refusal, RequestId};
+use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext, remaining_ms};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::candidates::current_candidates;
-use crate::coordinator::forward::state::ForwardState;
+use crate::coordinator::forward::state::{ForwardAction, ForwardState};
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 
@@ -127,5 +128,70 @@ impl Coordinator {
         let (header, request) = (forward.header, forward.request);
         let id = self.wait(cx, state.request_cx, header, request, Stage::Forwarding);
         cx.enqueue(Local::Resume(id));
+    }
+
+    /// Another node has answered a request that this one had forwarded to it.
+    pub(crate) fn on_answer(
+        &mut self,
+        cx: &mut NodeContext,
+        from: NodeId,
+        id: RequestId,
+        given: Answer,
+    ) {
+        let now = cx.now;
+        if let Some(peer) = cx.peers.get_mut(&from) {
+            let inner = match &given {
+                Answer::Explained(explained) => explained.answer().ok(),
+                _ => None,
+            };
+            let refusal = match inner.as_ref().unwrap_or(&given) {
+                Answer::Refused(refusal) => Some(refusal),
+                _ => None,
+            };
+            peer.stats.answered(now, id, refusal);
+        }
+        let Some(forward) = self.forward_state_mut(id) else {
+            return;
+        };
+        if forward.is_at(from) {
+            let won = forward.is_won_by(from);
+            let step = forward.answered(from, given);
+            if won && matches!(step, ForwardAction::Answer(_)) {
+                cx.emit(Event::HedgeWon);
+            }
+            self.log_reply(cx, id, from, "answer");
+            self.advance_forward(cx, id, step);
+        }
+    }
+
+    /// Does the next step of a forwarded request.
+    pub(crate) fn advance_forward(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        step: ForwardAction,
+    ) {
+        match step {
+            ForwardAction::Answer(answer) => self.finish(cx, id, answer),
+            ForwardAction::KeepWaiting => {}
+            ForwardAction::TryNext => {
+                if self.send_to_next_coordinator(cx, id) {
+                    cx.emit(Event::ForwardedAgain);
+                }
+            }
+        }
+    }
+
+    /// A node went down. Sends the requests that were forwarded to it elsewhere.
+    pub(crate) fn on_coordinator_lost(&mut self, cx: &mut NodeContext, node: NodeId) {
+        let ids: Vec<RequestId> = self.requests.keys().copied().collect();
+        for id in ids {
+            if let Some(forward) = self.forward_state_mut(id)
+                && forward.is_at(node)
+            {
+                let step = forward.lost(node);
+                self.advance_forward(cx, id, step);
+            }
+        }
     }
 }

@@ -1,15 +1,23 @@
 //! Begins a quorum read: checks that it can succeed, and ranks the replicas and fallbacks.
 
-use quorate_protocol::{Refusal, RequestId};
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use quorate_causal::{DecodeError, DotSet, Record};
+use quorate_protocol::{Answer, Header, Merge, Message, Read, Refusal, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
+use crate::api::Event;
 use crate::cluster::latency::RpcKind;
-use crate::cluster::quorum::{QuorumSpec, QuorumState};
+use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::cluster::target::Target;
-use crate::context::NodeContext;
-use crate::coordinator::read::state::{ReadPurpose, ReadState};
+use crate::context::{Local, NodeContext};
+use crate::coordinator::read::state::{ReadPurpose, ReadState, ReplicaQuery};
 use crate::coordinator::requirements::ReadRequirements;
-use crate::coordinator::{Coordinator, RequestContext, RequestKind};
+use crate::coordinator::{
+    Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind, Subrequest,
+};
+use crate::time::Time;
 
 impl Coordinator {
     /// Begins a read of a key's replicas.
@@ -41,6 +49,207 @@ impl Coordinator {
         self.advance_read(cx, id);
         self.watch_read(cx, id);
         Ok(id)
+    }
+
+    /// Sends the messages that a read needs now, and ends the read if it is done.
+    pub(crate) fn advance_read(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let now = cx.now;
+        loop {
+            let Some(state) = self.requests.get_mut(&id) else {
+                return;
+            };
+            let RequestKind::Read(read) = &mut state.kind else {
+                return;
+            };
+            let queries = read.next(now);
+            if queries.is_empty() {
+                break;
+            }
+            let fallbacks = queries
+                .iter()
+                .filter_map(|query| Some((query.node, query.in_place_of?)));
+            for (fallback, primary) in fallbacks {
+                cx.emit(Event::FallbackRead);
+                if let Some(log) = &mut state.request_cx.explain_log {
+                    log.add_fallback(&cx.layouts, fallback, primary);
+                }
+            }
+            if let Some(log) = &mut state.request_cx.explain_log {
+                log.queried(now, &queries);
+            }
+            let (deadline, target) = (state.request_cx.deadline, read.target.clone());
+            self.send_queries(cx, id, deadline, &target, queries);
+        }
+        let replaces_recovering = self.replaces_recovering(cx, id);
+        let Some(read) = self.read_state_mut(id) else {
+            return;
+        };
+        match read.quorum_state() {
+            QuorumState::Pending => {}
+            QuorumState::Unreachable if read.should_enable_fallbacks(replaces_recovering) => {
+                allow_fallbacks(cx, read);
+                self.advance_read(cx, id);
+            }
+            QuorumState::Unreachable => {
+                let answer = read.quorum_failure(QuorumFailure::Unreachable);
+                if !self.retry_read(cx, id) && !self.awaits_reconnect(cx, id) {
+                    self.finish(cx, id, answer);
+                }
+            }
+            QuorumState::Reached => self.on_read_quorum(cx, id),
+        }
+    }
+
+    /// Whether a fallback may replace a recovering primary in the read before a write. A recovery
+    /// can take hours, and increments and additions must go on. Conditions and pops are refused
+    /// instead. A coordinator that has just started refuses too, because it will soon reach more
+    /// primaries.
+    fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
+        let refused = self.read_state(id).filter(|read| read.refusal.is_some());
+        let write = refused.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
+        write.is_some_and(|write| {
+            write
+                .write_plan
+                .keys
+                .iter()
+                .all(|key| !key.plan.needs_primary)
+        }) && !cx.is_starting()
+    }
+
+    /// Sends the messages of a read to replicas.
+    pub(crate) fn send_queries(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        deadline: Time,
+        target: &Target,
+        queries: Vec<ReplicaQuery>,
+    ) {
+        let now = cx.now;
+        let trace = self.requests.get(&id).and_then(|c| c.request_cx.trace);
+        let requirements = self.read_state(id).map(|read| &read.requirements);
+        let strict = requirements.is_some_and(ReadRequirements::is_strict);
+        let session = requirements.and_then(|requirements| requirements.session.as_deref());
+        let seen = session.map_or_else(DotSet::new, |session| session.shown.clone());
+        for query in queries {
+            let mut known_dots = query.hinted_dots;
+            known_dots.join(&seen);
+            let request = ReplicaRequest::Read(Read {
+                vnode: target.vnode,
+                bucket: target.id,
+                key: target.key_bytes(),
+                digest_only: query.digest_only,
+                strict,
+                hinted: query.in_place_of.is_some(),
+                known_dots: if known_dots.is_empty() {
+                    Bytes::new()
+                } else {
+                    known_dots.encode()
+                },
+            });
+            let message_id = match query.repeats {
+                0 => id,
+                repeats => {
+                    cx.emit(Event::AskedAgain);
+                    let message_id = cx.fresh_id();
+                    self.follow_ups.insert(message_id, (id, repeats));
+                    message_id
+                }
+            };
+            if query.node == cx.config.me {
+                cx.enqueue(Local::Ask(message_id, request));
+            } else if cx.is_up(query.node) {
+                cx.note_asked(query.node, message_id, RpcKind::Read);
+                let header = Header {
+                    layout_version: cx.layouts.reading().version(),
+                    trace,
+                    ..cx.header(deadline)
+                };
+                cx.send(query.node, Message::Replica(message_id, header, request));
+            } else if let Some(state) = self.requests.get_mut(&id) {
+                if let RequestKind::Read(read) = &mut state.kind {
+                    read.on_disconnect(query.node);
+                }
+                if let Some(log) = &mut state.request_cx.explain_log {
+                    log.lost(now, query.node);
+                }
+            }
+        }
+    }
+
+    /// Enough replicas have replied to a read. Repairs stale replicas. Then it answers the client,
+    /// or continues with the write that waited for the read.
+    pub(crate) fn on_read_quorum(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(state) = self.remove_request(cx, id) else {
+            return;
+        };
+        let slow_log_entry = self.slow_log_entry(cx, &state);
+        let RequestKind::Read(read) = state.kind else {
+            return;
+        };
+        let mut request_cx = state.request_cx;
+        if read.hedge_won() {
+            cx.emit(Event::HedgeWon);
+        }
+        if read.escalated_for_session() {
+            cx.emit(Event::ReadForSession);
+        }
+        let mut outcome = read.outcome();
+        if !outcome.repairs.is_empty() {
+            cx.emit(Event::DigestMismatch);
+        }
+        let now_ms = cx.replica.wall_clock().now_ms;
+        let replicas_agree = outcome.repairs.is_empty();
+        for (node, missing) in std::mem::take(&mut outcome.repairs) {
+            let target = &read.target;
+            let merge = Merge::new(
+                target.vnode,
+                target.id,
+                target.key_bytes(),
+                missing.encode(),
+            );
+            let is_grouped = target.policy.grouping != quorate_crdt::Grouping::None;
+            let sent = self.send_read_repair(cx, node, merge, is_grouped, request_cx.trace);
+            if let Some(log) = request_cx.explain_log.as_mut().filter(|_| sent) {
+                log.repaired(cx.now, node, &missing);
+            }
+        }
+        let session = read.requirements.session.as_deref();
+        let rules = read.target.policy.rules();
+        let log = request_cx.explain_log.as_mut();
+        if let Some(log) = log.filter(|_| rules.properties().has_siblings) {
+            log.read_siblings(&outcome.record, now_ms);
+        }
+        if outcome.record.expired(now_ms).next().is_some() {
+            cx.emit(Event::ExpiredHidden);
+        }
+        if let Some(of) = read.purpose.parent_write() {
+            let record = outcome.record.into_owned();
+            let read = KeyRead {
+                of,
+                read: id,
+                found: Ok(KeyReadResult {
+                    record,
+                    replicas_agree,
+                    has_primary: read.has_primary(),
+                    hint_holders: read.hint_holders().collect(),
+                }),
+                log: request_cx.explain_log,
+            };
+            return self.end_subrequest(cx, Subrequest::KeyRead(read));
+        }
+        if let Some(session) = session {
+            outcome.record = Cow::Owned(session.without_removed(&outcome.record));
+        }
+        let shown = self.answer_to_read(cx, &read, &outcome.record, now_ms);
+        let mut answer = shown.map_or_else(Answer::Refused, Answer::from);
+        slow_log_entry.report(&answer, cx);
+        if let Some(session) = session.filter(|_| !matches!(answer, Answer::Refused(_))) {
+            let session = read.session_after(session, &outcome.record, now_ms);
+            let options = &read.requirements.options;
+            answer = self.wrap_in_session(cx, &read.target, options, &session, &answer);
+        }
+        self.send_answer(cx, request_cx, answer);
     }
 }
 
@@ -74,5 +283,14 @@ fn check_readable(
         cx.check_reachable_sloppy(target, &requirements.r)
     } else {
         cx.check_reachable(&requirements.r)
+    }
+}
+
+/// Decodes the record in a replica's reply. No bytes mean an empty record.
+pub(crate) fn decode_reply(bytes: &Bytes) -> Result<Record, DecodeError> {
+    if bytes.is_empty() {
+        Ok(Record::new())
+    } else {
+        Record::decode(bytes)
     }
 }

@@ -11,5 +11,6 @@ pub(crate) mod plan;
 pub(crate) mod pre_read;
 pub(crate) mod put;
 pub(crate) mod relay;
+pub(crate) mod retry;
 pub(crate) mod sloppy;
 pub(crate) mod state;

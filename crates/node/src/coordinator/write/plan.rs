@@ -3,16 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use quorate_crdt::{CausalContext, Grouping, NAMED_MAX, NewValue, OpId, Operation, Operations};
+use quorate_crdt::{CausalContext, Grouping, NewValue, OpId, Operation, Operations};
 use quorate_protocol::{
-    Action, Condition, Get, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
+    Action, Condition, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
 };
 
 use crate::cluster::buckets::{Policy, not_found};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::read::state::ReadPurpose;
+use crate::coordinator::operations::DecodedOperations;
 use crate::coordinator::requirements::{QuorumRequirements, WriteRequirements, write_requirements};
 use crate::coordinator::waiting::tries_header;
 use crate::coordinator::{Coordinator, RequestContext};
@@ -43,58 +42,6 @@ pub(crate) enum ReadBeforeWrite {
     BestEffort,
     /// The write depends on the result.
     Required,
-}
-
-/// The operations of a write on counters, sets and maps, decoded: a list for each key. Each node
-/// that handles the write decodes them once.
-pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
-
-/// Decodes the operations of a write. Together, they may name as many elements and fields as a
-/// single one.
-pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Refusal> {
-    let mut named = 0;
-    let keys = write.keys.iter().map(|key| match &key.action {
-        Action::Change(change) => decode_all(&change.operations, &mut named),
-        Action::Put(_) | Action::Delete | Action::Expire(_) | Action::Lock(_) => Ok(Vec::new()),
-    });
-    keys.collect()
-}
-
-/// Decodes operations. `named` counts the elements and fields that their request names.
-fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Refusal> {
-    let decode = |bytes: &Bytes| {
-        let operation = Operation::decode(bytes);
-        let operation = operation
-            .map_err(|e| Refusal::Malformed(format!("cannot decode the operation: {e}")))?;
-        *named += operation.named();
-        if *named > NAMED_MAX {
-            Err(Refusal::Impossible(format!(
-                "the request names more than {NAMED_MAX} elements and fields: send several"
-            )))
-        } else {
-            Ok(operation)
-        }
-    };
-    operations.iter().map(decode).collect()
-}
-
-/// What a get reads its key for.
-pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<ReadPurpose, Refusal> {
-    // In other buckets, the answer shows the client that the bucket is empty or has another kind.
-    let commands = get.commands.as_ref();
-    let Some(commands) = commands.filter(|_| target.policy.values.has_commands) else {
-        return Ok(ReadPurpose::Answer);
-    };
-    let read_only = |operation: Operation| match operation.into_command() {
-        Some(command) if command.only_reads() => Ok(command),
-        _ => Err(Refusal::Malformed(
-            "the commands of a get must only read".to_owned(),
-        )),
-    };
-    let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);
-    commands
-        .collect::<Result<_, _>>()
-        .map(ReadPurpose::Commands)
 }
 
 /// An *exclusive* write: if several clients send it at the same time, only one succeeds. Examples

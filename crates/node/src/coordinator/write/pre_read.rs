@@ -16,14 +16,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
-use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
-use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{PlannedKey, ReadBeforeWrite, WritePlan};
-use crate::coordinator::{Coordinator, RequestContext, RequestKind};
+use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
 use crate::replica::units::BatchSize;
 use crate::replica::write::extensions::ExpiryRead;
 use crate::replica::{VnodeWrite, corrupt};
@@ -50,28 +48,6 @@ pub(crate) struct PreReadState {
     next: usize,
     /// The reads under way, and the index of the key to which each belongs.
     reads: SmallMap<RequestId, usize>,
-}
-
-/// A read that belongs to a write has ended.
-pub(crate) struct KeyRead {
-    /// The write.
-    pub(crate) of: RequestId,
-    pub(crate) read: RequestId,
-    /// The result, or the answer of the read if it failed.
-    pub(crate) found: Result<KeyReadResult, Answer>,
-    /// The explanation of the request, if the read has gone on with it.
-    pub(crate) log: Option<Box<ExplainLog>>,
-}
-
-/// The result of a read that belongs to a write.
-pub(crate) struct KeyReadResult {
-    pub(crate) record: Record,
-    /// Whether all replicas that were asked had the same values.
-    pub(crate) replicas_agree: bool,
-    /// Whether a primary has answered, and not only fallbacks.
-    pub(crate) has_primary: bool,
-    /// The fallbacks that have returned hints.
-    pub(crate) hint_holders: Vec<NodeId>,
 }
 
 impl PreReadState {

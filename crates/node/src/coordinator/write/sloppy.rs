@@ -7,6 +7,8 @@
 //! Each fallback takes the place of one primary. If both answer, they count as one. So a key never
 //! has more acknowledgements than replicas.
 
+use std::time::Duration;
+
 use quorate_protocol::{
     Action, Header, Merge, Message, QuorumCause, Refusal, ReplicaRequest, Request, RequestId, Route,
 };
@@ -15,24 +17,13 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::buckets::Policy;
 use crate::cluster::fallbacks::choose;
-use crate::cluster::layouts::Layouts;
 use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, remaining_ms};
-use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::{Coordinator, RequestKind};
 
-/// Adds a fallback and its primary to the explanation of a request.
-pub(crate) fn explain_fallback(
-    layouts: &Layouts,
-    log: &mut ExplainLog,
-    fallback: NodeId,
-    primary: NodeId,
-) {
-    let name = |node: NodeId| layouts.node(node).map_or("", |n| n.name.as_str());
-    let region = layouts.node(fallback).map_or("", |n| n.region.as_str());
-    log.add_fallback(fallback, name(fallback), region, name(primary));
-}
+/// How long an exclusive write waits for a slow primary, although a fallback could take its place.
+pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a fallback should store a hint after a replica has refused a write for this reason. If
 /// the replica was only overloaded, no fallback should, because hints would add even more work.
@@ -157,7 +148,7 @@ impl Coordinator {
             },
         });
         if let Some(log) = &mut state.request_cx.explain_log {
-            explain_fallback(&cx.layouts, log, fallback.node, primary);
+            log.add_fallback(&cx.layouts, fallback.node, primary);
             log.sent_hint(now, fallback.node);
         }
         cx.emit(Event::HintRequested);

@@ -1,0 +1,208 @@
+//! Request completion: removes a request from the table, and delivers its result.
+//!
+//! *Invariant:* every request ends in [`Coordinator::remove_request`], which releases its timers,
+//! memory, ownership and subrequests.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{Answer, Explained, Message, QuorumTimeout, RequestId};
+use quorate_ring::NodeId;
+
+use crate::api::Event;
+use crate::context::{NodeContext, ReplyTo};
+use crate::coordinator::write::sloppy::PRIMARIES_TIME_MAX;
+use crate::coordinator::{
+    BucketCheck, Coordinator, KeyRead, RequestContext, RequestKind, RequestState, Subrequest, Timer,
+};
+
+impl Coordinator {
+    /// Ends a request with this answer. The answer goes to the client. If the request is only a
+    /// part of another request, the answer goes to the other request instead.
+    pub(crate) fn finish(&mut self, cx: &mut NodeContext, id: RequestId, mut answer: Answer) {
+        if let Some(state) = self.remove_request(cx, id) {
+            self.add_unresponsive_regions(cx, &state.kind, &mut answer);
+            if let RequestKind::Read(read) = &state.kind
+                && let Some(of) = read.purpose.parent_write()
+            {
+                let read = KeyRead {
+                    of,
+                    read: id,
+                    found: Err(answer),
+                    log: state.request_cx.explain_log,
+                };
+                return self.end_subrequest(cx, Subrequest::KeyRead(read));
+            }
+            if let RequestKind::List(list) = &state.kind
+                && let Some(request) = &list.change
+            {
+                let check = BucketCheck {
+                    request_cx: state.request_cx,
+                    request: request.clone(),
+                    found: answer,
+                };
+                return self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
+            }
+            self.slow_log_entry(cx, &state).report(&answer, cx);
+            if matches!(answer, Answer::QuorumTimeout(QuorumTimeout { .. })) {
+                cx.emit(Event::QuorumTimeout);
+            }
+            self.send_answer(cx, state.request_cx, answer);
+        }
+    }
+
+    /// Sends the answer of a request, with the explanation if the client asked for one.
+    pub(crate) fn send_answer(
+        &mut self,
+        cx: &mut NodeContext,
+        request_cx: RequestContext,
+        answer: Answer,
+    ) {
+        let answer = match (request_cx.explain_log, answer) {
+            (None, answer) => answer,
+            // This answer comes from another coordinator, which has already added its explanation.
+            (Some(_), answer @ Answer::Explained(_)) => answer,
+            (Some(log), answer) => {
+                cx.emit(Event::Explained);
+                let explanation = log.finish(cx.now, |node| cx.is_up(node));
+                Answer::Explained(Explained::new(&answer, explanation))
+            }
+        };
+        cx.answer(request_cx.reply_to, answer);
+    }
+
+    /// Ends the reads and writes whose clients are gone, without an answer. Other nodes that
+    /// coordinate them end them too. Changes of buckets and of the cluster go on.
+    pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
+        let may_end = |state: &RequestState| match &state.kind {
+            RequestKind::Write(_)
+            | RequestKind::Forward(_)
+            | RequestKind::PreRead(_)
+            | RequestKind::Consensus(_)
+            | RequestKind::Waiting(_) => true,
+            // The reads before a write end with it.
+            RequestKind::Read(read) => read.purpose.parent_write().is_none(),
+            RequestKind::List(list) => list.change.is_none(),
+            RequestKind::Change(_)
+            | RequestKind::Status(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Apply => false,
+        };
+        let requests = self.requests.iter();
+        let abandoned =
+            requests.filter(|(_, state)| is_gone(state.request_cx.reply_to) && may_end(state));
+        let abandoned: Vec<RequestId> = abandoned.map(|(id, _)| *id).collect();
+        let mut forwarded: BTreeMap<NodeId, Vec<RequestId>> = BTreeMap::new();
+        for id in abandoned {
+            if let Some(forward) = self.forward_state(id) {
+                for node in forward.coordinators() {
+                    forwarded.entry(node).or_default().push(id);
+                    if let Some(peer) = cx.peers.get_mut(&node) {
+                        let (kind, limits) = (forward.rpc_kind(), &cx.config.limits);
+                        peer.stats.abandoned(cx.now, id, kind, limits);
+                    }
+                }
+            }
+            self.remove_request(cx, id);
+        }
+        for (node, ids) in forwarded {
+            cx.send(node, Message::Abandon(ids));
+        }
+    }
+
+    /// Removes a request, its timers, its scans and its reads. Sends no answer.
+    pub(crate) fn remove_request(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+    ) -> Option<RequestState> {
+        let mut state = self.requests.remove(&id)?;
+        if !self.follow_ups.is_empty() {
+            self.follow_ups.retain(|_, (of, _)| *of != id);
+        }
+        self.bytes_in_flight -= state.kind.bytes();
+        self.ownerships
+            .on_request_ended(id, &state.request_cx, &state.kind);
+        if let RequestKind::Write(write) = &state.kind {
+            self.hint_writes -= write.hints_outstanding();
+            if state.request_cx.ownership.is_some() {
+                let until = state.request_cx.began.after(PRIMARIES_TIME_MAX);
+                self.timers.remove(&(until, id, Timer::Escalation));
+            }
+            if let Some(at) = write.resend_at {
+                self.timers.remove(&(at, id, Timer::Resend));
+            }
+        }
+        self.timers
+            .remove(&(state.request_cx.deadline, id, Timer::Deadline));
+        let limits = &cx.config.limits;
+        let list_escalates_at = state.request_cx.began.after(limits.list_escalation_timeout);
+        let timer = match &state.kind {
+            RequestKind::Read(read) => read.timer,
+            RequestKind::Forward(forward) => forward.timer,
+            RequestKind::List(_) => Some((list_escalates_at, Timer::Escalation)),
+            RequestKind::Write(write) => write.relays_due.map(|at| (at, Timer::Relay)),
+            RequestKind::PreRead(_)
+            | RequestKind::Consensus(_)
+            | RequestKind::Waiting(_)
+            | RequestKind::Change(_)
+            | RequestKind::Status(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Apply => None,
+        };
+        if let Some((at, timer)) = timer {
+            self.timers.remove(&(at, id, timer));
+        }
+        if let Some(at) = state.kind.reconnect_deadline() {
+            self.timers.remove(&(at, id, Timer::Reconnect));
+        }
+        let reads: Vec<RequestId> = match &mut state.kind {
+            RequestKind::List(list) => {
+                self.forget_scans(cx, list.take_scans());
+                Vec::new()
+            }
+            RequestKind::PreRead(state) => state.reads().collect(),
+            RequestKind::Consensus(state) => state.reads().collect(),
+            _ => Vec::new(),
+        };
+        for read in reads {
+            self.remove_request(cx, read);
+        }
+        Some(state)
+    }
+
+    /// If a request failed because too few replicas answered, adds to the answer in which regions
+    /// they are missing.
+    fn add_unresponsive_regions(
+        &self,
+        cx: &NodeContext,
+        request: &RequestKind,
+        answer: &mut Answer,
+    ) {
+        let Answer::QuorumTimeout(timeout) = answer else {
+            return;
+        };
+        let shortage = match request {
+            RequestKind::Write(write) => write.shortage(),
+            RequestKind::Read(read) => read.shortage(),
+            _ => None,
+        };
+        let Some(shortage) = shortage else {
+            return;
+        };
+        timeout.regions = cx.by_region(&shortage.members);
+        if let RequestKind::Write(write) = request
+            && !timeout.timed_out
+        {
+            // Omit regions without a failed replica, because their replies may be in flight.
+            let members = shortage.members.keys();
+            let failed = members.filter(|node| write.has_failed(**node));
+            let regions = Vec::from_iter(failed.map(|node| cx.region_of(*node)));
+            timeout
+                .regions
+                .retain(|one| regions.contains(&one.region.as_str()));
+        }
+        if !timeout.regions.is_empty() {
+            (timeout.needed, timeout.answered) = (shortage.needed, shortage.answered);
+        }
+    }
+}

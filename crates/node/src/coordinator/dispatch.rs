@@ -1,0 +1,177 @@
+//! Dispatches replica replies and connection losses to the requests that they affect.
+
+use quorate_causal::{Digest, DotSet};
+use quorate_protocol::{Refusal, ReplicaReply, RequestId};
+use quorate_ring::NodeId;
+
+use crate::context::NodeContext;
+use crate::coordinator::read::get::decode_reply;
+use crate::coordinator::request_log::reply_label;
+use crate::coordinator::{Coordinator, RequestKind};
+
+impl Coordinator {
+    /// Handles a replica's reply to a request. The replica may be this node itself.
+    pub(crate) fn on_reply(
+        &mut self,
+        cx: &mut NodeContext,
+        from: NodeId,
+        message_id: RequestId,
+        reply: ReplicaReply,
+    ) {
+        let now = cx.now;
+        if let ReplicaReply::NotPassedOn(nodes) = reply {
+            return self.send_directly(cx, message_id, nodes);
+        }
+        let (id, repeats) = match self.follow_ups.remove(&message_id) {
+            Some(follow_up) => follow_up,
+            None => (self.scans.remove(&message_id).unwrap_or(message_id), 0),
+        };
+        if let ReplicaReply::Refused(Refusal::BucketChanged(entry)) = &reply {
+            self.on_bucket_changed(cx, id, entry);
+        }
+        if self.repairs.answered(id, from) {
+            return;
+        }
+        cx.on_lag_probe_reply(from, message_id, &reply);
+        if let Some(peer) = cx.peers.get_mut(&from) {
+            peer.stats.replied(now, message_id, &reply);
+        }
+        self.log_reply(cx, id, from, reply_label(&reply));
+        let Some(state) = self.requests.get_mut(&id) else {
+            return; // The request has ended, or this is the reply to a probe.
+        };
+        if let Some(log) = &mut state.request_cx.explain_log {
+            log.replied(now, from, &reply);
+        }
+        match &mut state.kind {
+            RequestKind::Write(write) => {
+                match reply {
+                    ReplicaReply::Merged { synced } => {
+                        let before = write.hints_outstanding();
+                        write.mark_acknowledged(from, synced);
+                        self.hint_writes -= before - write.hints_outstanding();
+                    }
+                    ReplicaReply::Refused(Refusal::WrongLayout { .. })
+                        if !write.fallbacks.has(from) =>
+                    {
+                        write.on_wrong_layout(from);
+                        cx.on_wrong_layout(from);
+                    }
+                    ReplicaReply::Refused(Refusal::Recovering(_))
+                        if write.prefers_primaries
+                            && !write.fallbacks.has(from)
+                            && cx.is_new_on(write.target.vnode, from) =>
+                    {
+                        self.resend_write_later(cx, id, from);
+                    }
+                    ReplicaReply::Refused(refusal) => {
+                        self.on_write_refused(cx, id, from, Some(&refusal));
+                    }
+                    _ => self.on_write_refused(cx, id, from, None),
+                }
+                self.advance_write(cx, id);
+            }
+            RequestKind::Read(read) => {
+                match reply {
+                    ReplicaReply::Digest(digest) => read.on_digest(from, Digest(digest)),
+                    ReplicaReply::Record(bytes) => match decode_reply(&bytes) {
+                        Ok(record) => read.on_record(from, record, DotSet::new(), repeats),
+                        Err(_) => read.lost(from),
+                    },
+                    ReplicaReply::Incomplete { record, removed } => {
+                        match decode_reply(&record).and_then(|r| Ok((r, DotSet::decode(&removed)?)))
+                        {
+                            Ok((record, removed)) => read.on_record(from, record, removed, repeats),
+                            Err(_) => read.lost(from),
+                        }
+                    }
+                    // The read starts again once this node knows the layouts of the other node.
+                    ReplicaReply::Refused(Refusal::WrongLayout { .. }) => {
+                        read.on_disconnect(from);
+                        cx.on_wrong_layout(from);
+                    }
+                    ReplicaReply::Refused(refusal) => {
+                        read.refusal = Some(refusal);
+                        read.lost(from);
+                    }
+                    _ => read.lost(from),
+                }
+                self.advance_read(cx, id);
+            }
+            RequestKind::Change(_) => self.on_change_reply(cx, from, id, reply),
+            RequestKind::List(_) => {
+                if let ReplicaReply::Refused(Refusal::WrongLayout { .. }) = reply {
+                    cx.on_wrong_layout(from);
+                }
+                self.on_scanned(cx, id, message_id, Some(reply));
+            }
+            RequestKind::Status(status) => {
+                match reply {
+                    ReplicaReply::Status(reported) => status.on_status(from, *reported),
+                    _ => status.lost(from),
+                }
+                self.advance_status(cx, id);
+            }
+            // `membership` gets the replies about layouts.
+            RequestKind::Apply
+            | RequestKind::Forward(_)
+            | RequestKind::Repair(_)
+            | RequestKind::PreRead(_)
+            | RequestKind::Consensus(_)
+            | RequestKind::Waiting(_) => {}
+        }
+    }
+
+    /// A node cannot be used as a replica for now. Requests that were forwarded to it go on.
+    pub(crate) fn on_replica_lost(&mut self, cx: &mut NodeContext, node: NodeId) {
+        let now = cx.now;
+        self.repairs.forget(node);
+        let ids: Vec<RequestId> = self.requests.keys().copied().collect();
+        for id in ids {
+            let Some(state) = self.requests.get_mut(&id) else {
+                continue;
+            };
+            if let Some(log) = &mut state.request_cx.explain_log {
+                log.lost(now, node);
+            }
+            match &mut state.kind {
+                RequestKind::Write(write) => {
+                    let lacks_write = !write.has_acknowledged(node);
+                    let relayed = write.relayed_by(node);
+                    self.mark_write_failed(id, node);
+                    if lacks_write {
+                        self.request_hint(cx, id, node);
+                    }
+                    self.send_directly(cx, id, relayed);
+                }
+                RequestKind::Read(read) => {
+                    if read.awaits(node) {
+                        read.on_disconnect(node);
+                        self.advance_read(cx, id);
+                    }
+                }
+                RequestKind::Change(change) => {
+                    change.lost(node);
+                    self.advance_change(cx, id);
+                }
+                RequestKind::List(list) => {
+                    for scan in list.scans_at(node) {
+                        self.on_scanned(cx, id, scan, None);
+                    }
+                }
+                // The maintenance requests of a repair report this themselves.
+                RequestKind::Repair(_) => {}
+                RequestKind::Status(status) => {
+                    status.lost(node);
+                    self.advance_status(cx, id);
+                }
+                // The reads before a write notice the loss themselves.
+                RequestKind::Apply
+                | RequestKind::Forward(_)
+                | RequestKind::PreRead(_)
+                | RequestKind::Consensus(_)
+                | RequestKind::Waiting(_) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Decodes the CRDT operations and Redis commands of a request.
+
+use bytes::Bytes;
+use quorate_crdt::{NAMED_MAX, Operation};
+use quorate_protocol::{Action, Get, Refusal, Write};
+
+use crate::cluster::target::Target;
+use crate::coordinator::read::state::ReadPurpose;
+
+/// The operations of a write on counters, sets and maps, decoded: a list for each key. Each node
+/// that handles the write decodes them once.
+pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
+
+/// Decodes the operations of a write. Together, they may name as many elements and fields as a
+/// single one.
+pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Refusal> {
+    let mut named = 0;
+    let keys = write.keys.iter().map(|key| match &key.action {
+        Action::Change(change) => decode_all(&change.operations, &mut named),
+        Action::Put(_) | Action::Delete | Action::Expire(_) | Action::Lock(_) => Ok(Vec::new()),
+    });
+    keys.collect()
+}
+
+/// Decodes operations. `named` counts the elements and fields that their request names.
+fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Refusal> {
+    let decode = |bytes: &Bytes| {
+        let operation = Operation::decode(bytes);
+        let operation = operation
+            .map_err(|e| Refusal::Malformed(format!("cannot decode the operation: {e}")))?;
+        *named += operation.named();
+        if *named > NAMED_MAX {
+            Err(Refusal::Impossible(format!(
+                "the request names more than {NAMED_MAX} elements and fields: send several"
+            )))
+        } else {
+            Ok(operation)
+        }
+    };
+    operations.iter().map(decode).collect()
+}
+
+/// What a get reads its key for.
+pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<ReadPurpose, Refusal> {
+    // In other buckets, the answer shows the client that the bucket is empty or has another kind.
+    let commands = get.commands.as_ref();
+    let Some(commands) = commands.filter(|_| target.policy.values.has_commands) else {
+        return Ok(ReadPurpose::Answer);
+    };
+    let read_only = |operation: Operation| match operation.into_command() {
+        Some(command) if command.only_reads() => Ok(command),
+        _ => Err(Refusal::Malformed(
+            "the commands of a get must only read".to_owned(),
+        )),
+    };
+    let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);
+    commands
+        .collect::<Result<_, _>>()
+        .map(ReadPurpose::Commands)
+}
