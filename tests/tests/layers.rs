@@ -81,13 +81,14 @@ fn coordinator() {
     let layers = &[
         "ATTEMPTS_MAX BucketCheck Coordinator KeyRead KeyReadResult RequestContext RequestKind \
          RequestState Subrequest Timer",
-        "request_log requirements session validation waiting",
-        "admin list ownership read timers",
-        "dispatch explain operations reservations",
-        "write",
-        "answers completion consensus locality",
-        "forward",
-        "layout_change routing",
+        "completion request_log requirements session validation waiting",
+        "admin dispatch list ownership read",
+        "operations",
+        "key_request write",
+        "answers explain locality prefetch reservations timers",
+        "destination",
+        "paths",
+        "consensus forward layout_change routing",
     ];
     assert_layers("node", &["coordinator"], layers);
 }
@@ -98,7 +99,7 @@ fn coordinator() {
 fn context() {
     let layers = &[
         "NodeContext Peer Waiter",
-        "backlog reconcile timeouts tombstone_count",
+        "backlog lag_probe reconcile timeouts tombstone_count",
         "buckets clocks completeness health jobs layouts parked peers regions replicas scheduler",
         "consensus pending_requests records",
         "commit_reports lifecycle",

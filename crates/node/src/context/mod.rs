@@ -19,6 +19,7 @@ pub(crate) mod completeness;
 mod consensus;
 pub(crate) mod health;
 pub(crate) mod jobs;
+mod lag_probe;
 pub(crate) mod layouts;
 pub(crate) mod lifecycle;
 pub(crate) mod parked;

@@ -18,6 +18,7 @@ use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
 use crate::context::backlog::{QueueSample, QueueTrend};
+use crate::context::lag_probe::LagProbe;
 use crate::host_stats::PeerLink;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -59,18 +60,6 @@ struct Region {
     queues: QueueTrend,
     /// When a full queue has last dropped the copy of a write for the region.
     dropped_at: Option<Time>,
-}
-
-/// The write that is being timed.
-#[derive(Debug)]
-struct LagProbe {
-    id: RequestId,
-    vnode: VnodeId,
-    began: Time,
-    /// The replicas in other regions that have not replied.
-    awaited: Vec<NodeId>,
-    /// How long the write took to reach the replicas in each region that have accepted it.
-    lags: SmallMap<String, Duration>,
 }
 
 impl Region {
@@ -188,7 +177,7 @@ impl NodeContext {
     pub(crate) fn on_region_node_down(&mut self, node: NodeId) {
         let now = self.now;
         if let Some(probe) = &mut self.regions.probe {
-            probe.awaited.retain(|awaited| *awaited != node);
+            probe.remove(node);
         }
         let name = self.region_of(node).to_owned();
         let is_reached = self.reaches_region(&name);
@@ -260,55 +249,45 @@ impl NodeContext {
         if awaited.is_empty() {
             return false;
         }
-        self.regions.probe = Some(LagProbe {
-            id,
-            vnode,
-            began: self.now,
-            awaited,
-            lags: SmallMap::new(),
-        });
+        self.regions.probe = Some(LagProbe::new(id, vnode, self.now, awaited));
         true
     }
 
     /// A replica has replied. If it replied to the probe, records when.
     pub(crate) fn on_lag_probe_reply(&mut self, from: NodeId, id: RequestId, reply: &ReplicaReply) {
         let probe = self.regions.probe.as_ref();
-        if probe.is_none_or(|probe| probe.id != id || !probe.awaited.contains(&from)) {
+        if probe.is_none_or(|probe| !probe.awaits(id, from)) {
             return;
         }
         // The replica had the write before its reply was on its way.
-        let way_back = self.host_stats.links.get(&from).map(PeerLink::one_way);
+        let return_trip = self.host_stats.links.get(&from).map(PeerLink::one_way);
         let region = self.region_of(from).to_owned();
         let Some(probe) = &mut self.regions.probe else {
             return;
         };
         match reply {
             ReplicaReply::Merged { .. } => {
-                let took = self.now.since(probe.began);
-                let took = took.saturating_sub(way_back.unwrap_or_default());
-                let lag = probe.lags.entry(region).or_insert(took);
-                *lag = took.max(*lag);
+                probe.record_ack(self.now, region, return_trip.unwrap_or_default());
             }
             // The replica is asked again.
             ReplicaReply::Refused(Refusal::WrongLayout { .. }) => return,
             _ => {}
         }
-        probe.awaited.retain(|awaited| *awaited != from);
+        probe.remove(from);
         self.end_lag_probe();
     }
 
     /// Records the result of the probe, if it is over.
     fn end_lag_probe(&mut self) {
         let now = self.now;
-        let is_over =
-            |probe: &mut LagProbe| probe.awaited.is_empty() || now.since(probe.began) >= RECENT;
+        let is_over = |probe: &mut LagProbe| probe.is_finished(now, RECENT);
         let Some(probe) = self.regions.probe.take_if(is_over) else {
             return;
         };
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
-            match probe.lags.get(name) {
-                Some(lag) => region.add_lag(now, *lag),
+            match probe.lag_of(name) {
+                Some(lag) => region.add_lag(now, lag),
                 // No replica there has accepted the write.
                 None if self.config.maintenance
                     && !self.replicas_in(name, probe.vnode).is_empty() =>
@@ -341,7 +320,7 @@ impl NodeContext {
         // If no replica there has acknowledged the probe yet, the lag is at least the time since it
         // began. The acknowledgement may already be on its way, so the time for that is subtracted.
         let probe = self.regions.probe.as_ref().filter(|probe| {
-            !probe.lags.contains_key(name) && !self.replicas_in(name, probe.vnode).is_empty()
+            probe.lag_of(name).is_none() && !self.replicas_in(name, probe.vnode).is_empty()
         });
         let waits = probe.map(|probe| now.since(probe.began).saturating_sub(one_way));
         // Without recent writes, the lag is the time that the next write would take: half a round

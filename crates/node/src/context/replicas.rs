@@ -30,7 +30,7 @@ impl NodeContext {
     /// exclusive writes. It ends with the next complete exchange with each of the others that are
     /// up. Replicas in other regions do not count, because they are compared less often, and most
     /// reads do not ask them either.
-    pub(crate) fn may_be_behind(&mut self, vnode: VnodeId) -> bool {
+    pub(crate) fn may_be_behind(&self, vnode: VnodeId) -> bool {
         // Only an exchange ends this state, and without maintenance there are none.
         if !self.config.maintenance || !self.is_replica(vnode) {
             return false;
@@ -57,7 +57,7 @@ impl NodeContext {
     /// Whether this node's replica of a key may lack writes that another replica in its region has
     /// coordinated. Exclusive writes go to the first replica in a region, so only that one has all
     /// of them at once.
-    pub(crate) fn may_lack_exclusive_writes(&mut self, target: &Target) -> bool {
+    pub(crate) fn may_lack_exclusive_writes(&self, target: &Target) -> bool {
         let (placement, me) = (&target.policy.placement, self.config.me);
         let replicas = placement.readers(target.vnode.partition).iter();
         let mut replicas = replicas.filter(|replica| replica.region == placement.region());

@@ -10,9 +10,8 @@ use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::write::sloppy::PRIMARIES_TIME_MAX;
 use crate::coordinator::{
-    BucketCheck, Coordinator, KeyRead, RequestContext, RequestKind, RequestState, Subrequest, Timer,
+    BucketCheck, Coordinator, KeyRead, RequestContext, RequestKind, RequestState, Subrequest,
 };
 
 impl Coordinator {
@@ -124,37 +123,8 @@ impl Coordinator {
             .on_request_ended(id, &state.request_cx, &state.kind);
         if let RequestKind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
-            if state.request_cx.ownership.is_some() {
-                let until = state.request_cx.began.after(PRIMARIES_TIME_MAX);
-                self.timers.remove(&(until, id, Timer::Escalation));
-            }
-            if let Some(at) = write.resend_at {
-                self.timers.remove(&(at, id, Timer::Resend));
-            }
         }
-        self.timers
-            .remove(&(state.request_cx.deadline, id, Timer::Deadline));
-        let limits = &cx.config.limits;
-        let list_escalates_at = state.request_cx.began.after(limits.list_escalation_timeout);
-        let timer = match &state.kind {
-            RequestKind::Read(read) => read.timer,
-            RequestKind::Forward(forward) => forward.timer,
-            RequestKind::List(_) => Some((list_escalates_at, Timer::Escalation)),
-            RequestKind::Write(write) => write.relays_due.map(|at| (at, Timer::Relay)),
-            RequestKind::PreRead(_)
-            | RequestKind::Consensus(_)
-            | RequestKind::Waiting(_)
-            | RequestKind::Change(_)
-            | RequestKind::Status(_)
-            | RequestKind::Repair(_)
-            | RequestKind::Apply => None,
-        };
-        if let Some((at, timer)) = timer {
-            self.timers.remove(&(at, id, timer));
-        }
-        if let Some(at) = state.kind.reconnect_deadline() {
-            self.timers.remove(&(at, id, Timer::Reconnect));
-        }
+        self.cancel_timers(cx, id, &state);
         let reads: Vec<RequestId> = match &mut state.kind {
             RequestKind::List(list) => {
                 self.forget_scans(cx, list.take_scans());

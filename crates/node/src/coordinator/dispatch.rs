@@ -1,11 +1,9 @@
 //! Dispatches replica replies and connection losses to the requests that they affect.
 
-use quorate_causal::{Digest, DotSet};
 use quorate_protocol::{Refusal, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
-use crate::coordinator::read::get::decode_reply;
 use crate::coordinator::request_log::reply_label;
 use crate::coordinator::{Coordinator, RequestKind};
 
@@ -44,60 +42,8 @@ impl Coordinator {
             log.replied(now, from, &reply);
         }
         match &mut state.kind {
-            RequestKind::Write(write) => {
-                match reply {
-                    ReplicaReply::Merged { synced } => {
-                        let before = write.hints_outstanding();
-                        write.mark_acknowledged(from, synced);
-                        self.hint_writes -= before - write.hints_outstanding();
-                    }
-                    ReplicaReply::Refused(Refusal::WrongLayout { .. })
-                        if !write.fallbacks.has(from) =>
-                    {
-                        write.on_wrong_layout(from);
-                        cx.on_wrong_layout(from);
-                    }
-                    ReplicaReply::Refused(Refusal::Recovering(_))
-                        if write.prefers_primaries
-                            && !write.fallbacks.has(from)
-                            && cx.is_new_on(write.target.vnode, from) =>
-                    {
-                        self.resend_write_later(cx, id, from);
-                    }
-                    ReplicaReply::Refused(refusal) => {
-                        self.on_write_refused(cx, id, from, Some(&refusal));
-                    }
-                    _ => self.on_write_refused(cx, id, from, None),
-                }
-                self.advance_write(cx, id);
-            }
-            RequestKind::Read(read) => {
-                match reply {
-                    ReplicaReply::Digest(digest) => read.on_digest(from, Digest(digest)),
-                    ReplicaReply::Record(bytes) => match decode_reply(&bytes) {
-                        Ok(record) => read.on_record(from, record, DotSet::new(), repeats),
-                        Err(_) => read.lost(from),
-                    },
-                    ReplicaReply::Incomplete { record, removed } => {
-                        match decode_reply(&record).and_then(|r| Ok((r, DotSet::decode(&removed)?)))
-                        {
-                            Ok((record, removed)) => read.on_record(from, record, removed, repeats),
-                            Err(_) => read.lost(from),
-                        }
-                    }
-                    // The read starts again once this node knows the layouts of the other node.
-                    ReplicaReply::Refused(Refusal::WrongLayout { .. }) => {
-                        read.on_disconnect(from);
-                        cx.on_wrong_layout(from);
-                    }
-                    ReplicaReply::Refused(refusal) => {
-                        read.refusal = Some(refusal);
-                        read.lost(from);
-                    }
-                    _ => read.lost(from),
-                }
-                self.advance_read(cx, id);
-            }
+            RequestKind::Write(_) => self.on_write_reply(cx, id, from, reply),
+            RequestKind::Read(_) => self.on_read_reply(cx, id, from, reply, repeats),
             RequestKind::Change(_) => self.on_change_reply(cx, from, id, reply),
             RequestKind::List(_) => {
                 if let ReplicaReply::Refused(Refusal::WrongLayout { .. }) = reply {
@@ -135,15 +81,7 @@ impl Coordinator {
                 log.lost(now, node);
             }
             match &mut state.kind {
-                RequestKind::Write(write) => {
-                    let lacks_write = !write.has_acknowledged(node);
-                    let relayed = write.relayed_by(node);
-                    self.mark_write_failed(id, node);
-                    if lacks_write {
-                        self.request_hint(cx, id, node);
-                    }
-                    self.send_directly(cx, id, relayed);
-                }
+                RequestKind::Write(_) => self.on_write_replica_lost(cx, id, node),
                 RequestKind::Read(read) => {
                     if read.awaits(node) {
                         read.on_disconnect(node);

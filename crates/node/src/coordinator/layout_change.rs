@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::NodeContext;
-use crate::coordinator::forward::candidates::current_candidates;
+use crate::coordinator::paths::failover_candidates;
 use crate::coordinator::requirements::{QuorumRequirements, write_requirements};
 use crate::coordinator::{
     ATTEMPTS_MAX, BucketCheck, Coordinator, KeyRead, RequestKind, Subrequest,
@@ -65,8 +65,8 @@ impl Coordinator {
         };
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let replicas: Vec<NodeId> = replicas.iter().map(|replica| replica.node).collect();
-        write.mark_dead_as_failed(&target);
         write.target = target;
+        write.mark_dead_as_failed();
         write.requirements = requirements;
         if !write.is_written() {
             return; // The write is not sent yet. It will be sent to all current replicas.
@@ -213,7 +213,7 @@ impl Coordinator {
         if !forward.wrong_layout || forward.at().is_some() {
             return;
         }
-        let candidates = current_candidates(cx, forward);
+        let candidates = failover_candidates(cx, &forward.request, forward.routing);
         if forward.retry(candidates, ATTEMPTS_MAX) {
             cx.emit(Event::ForwardedAgain);
             self.send_to_next_coordinator(cx, id);

@@ -2,19 +2,19 @@
 //!
 //! Two local quorums overlap only if they are in the same region. So the node that gets a request
 //! keeps it in its region, however slow the replicas there are ([`Locality`]). If the region has no
-//! copies of the key, the coordinator still counts the quorum for that region ([`origin_of`]).
+//! copies of the key, the coordinator still counts the quorum for that region ([`remote_origin`]).
 //!
 //! A conditional write goes to the owner of its key, and uses the quorum of the owner's region.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, KeyWrite, Quorum, Request};
+use quorate_protocol::{KeyWrite, Quorum, Request};
+use quorate_ring::NodeId;
 
 use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::{Origin, Target};
 use crate::config::BucketDefaults;
-use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::operations::DecodedOperations;
-use crate::coordinator::write::plan::Exclusive;
+use crate::context::NodeContext;
+use crate::coordinator::key_request::KeyRequest;
 
 /// Whether a node may forward a request to another region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -28,30 +28,24 @@ pub(crate) enum Locality {
 }
 
 impl Locality {
-    /// The locality of a request. `target` is that of its first key.
+    /// The locality that a request's quorums imply. `may_read` says whether the write to a key may
+    /// use a read quorum.
     pub(crate) fn of(
         cx: &NodeContext,
-        request: &Request,
-        operations: &DecodedOperations,
-        exclusive: Option<Exclusive>,
-        target: &Target,
+        req: &KeyRequest,
+        may_read: impl Fn(&KeyWrite, &[Operation]) -> bool,
     ) -> Locality {
-        let minimum = match exclusive {
-            None => Locality::Any,
-            Some(_) if target.policy.local_conditions => Locality::PreferLocal,
-            Some(_) => return Locality::Any,
-        };
+        let (request, target, options) = (&req.request, &req.target, req.options());
         let of_key = |defaults: &BucketDefaults, reads: bool| {
-            let options = request.options().copied().unwrap_or_default();
             let is_local =
-                |asked: Option<Quorum>, default| asked.unwrap_or(default) == Quorum::Local;
+                |requested: Option<Quorum>, default| requested.unwrap_or(default) == Quorum::Local;
             let reads_locally =
                 is_local(options.r, defaults.r) || is_local(options.pr, defaults.pr);
             let writes_locally = is_local(options.w, defaults.w)
                 || is_local(options.pw, defaults.pw)
                 || is_local(options.dw, defaults.dw);
             if !(reads && reads_locally || request.is_write() && writes_locally) {
-                minimum
+                Locality::Any
             } else if options.sloppy.unwrap_or(defaults.sloppy) {
                 Locality::PreferLocal
             } else {
@@ -61,15 +55,16 @@ impl Locality {
         let Request::Write(write) = request else {
             return of_key(&target.policy.defaults, true);
         };
-        let keys = write.keys.iter().zip(operations).map(|(key, operations)| {
-            let reads = exclusive.is_some() || reads_first(key, operations);
+        let keys = write.keys.iter().zip(&req.operations);
+        let keys = keys.map(|(key, operations)| {
+            let reads = may_read(key, operations);
             if *key.bucket == *target.bucket {
                 of_key(&target.policy.defaults, reads)
             } else {
                 of_key(&cx.buckets.resolve(&key.bucket).1.defaults, reads)
             }
         });
-        keys.max().unwrap_or(minimum)
+        keys.max().unwrap_or(Locality::Any)
     }
 
     /// The replicas of a key among which this node chooses the coordinator, in the order of the
@@ -94,38 +89,27 @@ impl Locality {
         };
         all.filter(move |replica| !stays || is_here(replica))
     }
-}
 
-/// Whether the write to a key may depend on a read quorum. `operations` are its decoded operations.
-fn reads_first(key: &KeyWrite, operations: &[Operation]) -> bool {
-    let has_context = key.context.is_some();
-    key.condition.is_some()
-        || match &key.action {
-            Action::Put(_) => false,
-            Action::Delete => !has_context,
-            Action::Change(_) => operations.iter().any(|one| one.needs_read(has_context)),
-            Action::Expire(_) | Action::Lock(_) => true,
-        }
+    /// The node ids of [`Locality::replicas`].
+    pub(crate) fn nodes<'a>(
+        self,
+        cx: &NodeContext,
+        target: &'a Target,
+    ) -> impl Iterator<Item = NodeId> + Clone + use<'a> {
+        self.replicas(cx, target).map(|replica| replica.node)
+    }
 }
 
 /// The origin of a request that a node has forwarded from a region without copies of the key. This
 /// includes a region that is joining or retiring. `None` for all other requests.
-pub(crate) fn origin_of(
-    reply_to: ReplyTo,
-    exclusive: Option<Exclusive>,
-    target: &Target,
-) -> Option<Origin> {
-    let ReplyTo::Node(node, _) = reply_to else {
-        return None;
-    };
+pub(crate) fn remote_origin(req: &KeyRequest) -> Option<Origin> {
+    let (node, target) = (req.forwarded_by()?, &req.target);
     let placement = &target.policy.placement;
     let region = placement.region_of(node);
     let mut layouts = placement.writers(target.vnode.partition);
     let has_copies = layouts.all(|replicas| replicas.iter().any(|r| r.region == region));
-    // Every Redis write has an owner, and its client expects to read it afterwards.
-    let is_conditional = exclusive.is_some() && !target.policy.values.is_exclusive;
-    (!has_copies && !is_conditional).then_some(Origin {
+    (!has_copies).then_some(Origin {
         node,
-        needs_owner_quorum: exclusive.is_some(),
+        needs_owner_quorum: false,
     })
 }

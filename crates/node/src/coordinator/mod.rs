@@ -1,20 +1,20 @@
-//! Coordinates the requests of clients: sends them to replicas, collects the replies, and answers.
-//! Some requests are forwarded to another coordinator.
+//! Coordinates client requests: routes them, contacts replicas, counts replies, and responds.
 //!
-//! Each sort of request has a folder: `write`, `read`, `list`, `forward` and `admin`. Its `state`
-//! module is a sans-IO quorum tally: [`Coordinator`] passes it the replies, and it returns the next
-//! node to ask, or the result. `consensus` runs the gets and writes of linearizable buckets. The
-//! other files serve all requests:
+//! To follow a put, read `routing`, `paths::quorum` and `write::put`. A get continues in
+//! `read::get` instead.
 //!
-//! - `validation` checks requests, `routing` picks the coordinator, `requirements` has R and W.
-//! - `locality` keeps a request with a local quorum in its region.
-//! - `waiting` queues requests, also for `ownership` and `reservations`, two mutual exclusions.
-//! - `dispatch`, `timers` and `completion` continue and end requests. `answers` builds responses.
-//! - `layout_change` adapts the requests under way to topology changes.
-//! - `session`, `explain` and `request_log` have what only some requests need.
+//! | phase | modules |
+//! |---|---|
+//! | accept | `routing` is the entry point. `validation`, `operations` and `session` check and decode a `key_request`. |
+//! | classify | `paths` selects the quorum, owner-serialized or consensus path. |
+//! | route | `locality` and `destination` choose the coordinator, and `forward` sends the request there. |
+//! | wait | `waiting` holds requests for `prefetch`, `ownership` and `reservations`. |
+//! | execute | `write`, `read`, `consensus`, `list` and `admin`. `requirements` resolves R and W. |
+//! | handle events | `dispatch`, `timers` and `layout_change` |
+//! | respond | `answers` and `completion`. `explain` and `request_log` only observe. |
 //!
-//! [`Coordinator`] owns the requests under way, their timers, the budget for hedges and the limits
-//! on read repair.
+//! [`Coordinator`] owns the in-flight requests and their timers. Each `state` module is a sans-I/O
+//! quorum tally: it takes replies, and returns the next node to contact or the result.
 //!
 //! What a replica does for a request belongs in `replica`, even if the replica is on this node.
 //! Background work belongs in the folder of its mechanism, such as `handoff` or `anti_entropy`.
@@ -23,14 +23,18 @@ pub(crate) mod admin;
 pub(crate) mod answers;
 pub(crate) mod completion;
 pub(crate) mod consensus;
+pub(crate) mod destination;
 pub(crate) mod dispatch;
 pub(crate) mod explain;
 pub(crate) mod forward;
+pub(crate) mod key_request;
 pub(crate) mod layout_change;
 pub(crate) mod list;
 pub(crate) mod locality;
 pub(crate) mod operations;
 pub(crate) mod ownership;
+pub(crate) mod paths;
+pub(crate) mod prefetch;
 pub(crate) mod read;
 pub(crate) mod request_log;
 pub(crate) mod requirements;
@@ -48,7 +52,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{Answer, BucketRequest, OwnershipId, Principal, RequestId, Trace};
+use quorate_protocol::{Answer, BucketRequest, Header, OwnershipId, Principal, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
@@ -229,6 +233,29 @@ states! {
     Consensus(ConsensusState): consensus_state, consensus_state_mut;
 }
 
+impl Coordinator {
+    /// An in-flight write, together with its request context.
+    fn write_request_mut(
+        &mut self,
+        id: RequestId,
+    ) -> Option<(&mut RequestContext, &mut WriteState)> {
+        let state = self.requests.get_mut(&id)?;
+        match &mut state.kind {
+            RequestKind::Write(write) => Some((&mut state.request_cx, write)),
+            _ => None,
+        }
+    }
+
+    /// An in-flight read, together with its request context.
+    fn read_request_mut(&mut self, id: RequestId) -> Option<(&mut RequestContext, &mut ReadState)> {
+        let state = self.requests.get_mut(&id)?;
+        match &mut state.kind {
+            RequestKind::Read(read) => Some((&mut state.request_cx, read)),
+            _ => None,
+        }
+    }
+}
+
 /// What all requests have in common. If a request starts again, only `began` may change.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestContext {
@@ -250,6 +277,16 @@ pub(crate) struct RequestContext {
     pub(crate) disk_wait: Option<Duration>,
     /// The id of the request in the queues of its stages. `None` until it first waits.
     pub(crate) waiting_id: Option<RequestId>,
+}
+
+impl RequestContext {
+    /// The header of a message to a replica, with the request's remaining time and trace.
+    fn replica_header(&self, cx: &NodeContext) -> Header {
+        Header {
+            trace: self.trace,
+            ..cx.header(self.deadline)
+        }
+    }
 }
 
 /// A request under way.

@@ -2,14 +2,23 @@
 
 use bytes::Bytes;
 use quorate_crdt::{NAMED_MAX, Operation};
-use quorate_protocol::{Action, Get, Refusal, Write};
+use quorate_protocol::{Action, Get, KeyWrite, Refusal, Request, Write};
 
 use crate::cluster::target::Target;
+use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
 
 /// The operations of a write on counters, sets and maps, decoded: a list for each key. Each node
 /// that handles the write decodes them once.
 pub(crate) type DecodedOperations = Vec<Vec<Operation>>;
+
+/// Decodes the operations of a request. Only a write has any.
+pub(crate) fn operations_of(request: &Request) -> Result<DecodedOperations, Refusal> {
+    match request {
+        Request::Write(write) => decode_operations(write),
+        _ => Ok(DecodedOperations::new()),
+    }
+}
 
 /// Decodes the operations of a write. Together, they may name as many elements and fields as a
 /// single one.
@@ -57,4 +66,26 @@ pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<ReadPurpose, Refu
     commands
         .collect::<Result<_, _>>()
         .map(ReadPurpose::Commands)
+}
+
+/// Whether a write probably needs only the header of its record: it stores a large value, whatever
+/// the key has now. `operations` are its decoded operations.
+pub(crate) fn tries_header(
+    cx: &NodeContext,
+    key_write: &KeyWrite,
+    operations: &[Operation],
+) -> bool {
+    let is_blind_command = |one: &Operation| one.kind_of_command().is_some() && one.is_blind();
+    let bytes = match &key_write.action {
+        Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
+        Action::Change(change) if operations.iter().all(is_blind_command) => {
+            change.operations.iter().map(|one| one.len()).sum()
+        }
+        _ => 0,
+    };
+    // A put with an empty context keeps all values.
+    let keeps_values = (key_write.context.as_ref()).is_some_and(|context| context.is_empty());
+    bytes >= cx.config.limits.header_value_bytes_min
+        && key_write.condition.is_none()
+        && !keeps_values
 }

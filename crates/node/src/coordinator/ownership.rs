@@ -3,7 +3,7 @@
 //! increments, Redis writes, and all requests in linearizable buckets. This is rule R19. Decision
 //! 39 gives the reasons.
 //!
-//! All nodes send these writes to the first replica (`candidates`). But for a moment, they disagree
+//! All nodes send these writes to the first replica (`paths::owner`). But they briefly disagree
 //! about which replica that is: when it stops or comes back, and when the layout changes. So a
 //! replica needs the *permission* of each other replica that is up. It keeps a permission until the
 //! other replica asks for it. So the first replica asks once, and not for each write. This is the

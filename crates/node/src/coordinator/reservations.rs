@@ -11,13 +11,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::{BucketId, Header, Request, RequestId};
+use quorate_protocol::{BucketId, Request, RequestId};
 
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
+use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::waiting::Stage;
-use crate::coordinator::{Coordinator, RequestContext, Timer};
+use crate::coordinator::{Coordinator, Timer};
 use crate::time::Time;
 
 /// The longest reservation within a region. It is enough for a read, for scripts of 50 ms, and for
@@ -139,16 +140,10 @@ impl Coordinator {
     }
 
     /// Queues a request that is [`ReservationDecision::Blocked`].
-    pub(crate) fn wait_for_reservation(
-        &mut self,
-        cx: &mut NodeContext,
-        request_cx: RequestContext,
-        header: Header,
-        request: Request,
-        target: &Target,
-    ) {
-        let id = self.wait(cx, request_cx, header, request, Stage::Reservation);
-        let held = self.reservations.get_mut(&group_of(target));
+    pub(crate) fn wait_for_reservation(&mut self, cx: &mut NodeContext, req: KeyRequest) {
+        let stage = Stage::Reservation;
+        let id = self.wait(cx, req.request_cx, req.header, req.request, stage);
+        let held = self.reservations.get_mut(&group_of(&req.target));
         held.expect("the request is blocked").waiting.push(id);
     }
 

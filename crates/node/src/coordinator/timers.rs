@@ -2,11 +2,12 @@
 
 use quorate_protocol::RequestId;
 
-use crate::api::Event;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::NodeContext;
 use crate::coordinator::waiting::WaitingRequest;
-use crate::coordinator::{Coordinator, RequestKind, Timer};
+use crate::coordinator::write::sloppy::PRIMARIES_TIME_MAX;
+use crate::coordinator::{Coordinator, RequestKind, RequestState, Timer};
+use crate::time::Time;
 
 impl Coordinator {
     /// Removes the next timer and returns it, if it is due.
@@ -17,94 +18,80 @@ impl Coordinator {
             .map(|(_, id, timer)| (id, timer))
     }
 
-    /// Handles a timer that was due.
+    /// Handles a timer that has fired.
     pub(crate) fn on_timer(&mut self, cx: &mut NodeContext, id: RequestId, timer: Timer) {
-        let now = cx.now;
-        if timer == Timer::Escalation && self.postpones_escalation(cx, id) {
-            return;
-        }
-        if timer == Timer::Repair {
-            return self.send_waiting_repair(cx, id);
-        }
-        if timer == Timer::Reservation {
-            return self.end_reservation(cx, id);
-        }
-        let Some(state) = self.requests.get_mut(&id) else {
-            return;
-        };
-        match (timer, &mut state.kind) {
-            (Timer::Deadline, RequestKind::Write(write)) => {
-                let answer = write.quorum_failure(QuorumFailure::TimedOut);
-                self.finish(cx, id, answer);
-            }
-            (Timer::Deadline, RequestKind::Waiting(_)) => {
-                self.finish(cx, id, WaitingRequest::timeout())
-            }
-            // Its reads have the same deadline, and say which replicas have not answered.
-            (Timer::Deadline, RequestKind::PreRead(_)) => {}
-            (Timer::Deadline, RequestKind::Consensus(state)) => {
-                let answer = state.quorum_failure(QuorumFailure::TimedOut);
-                self.finish(cx, id, answer);
-            }
-            (Timer::Deadline, RequestKind::Read(read)) => {
-                let answer = read.quorum_failure(QuorumFailure::TimedOut);
-                self.finish(cx, id, answer);
-            }
-            (Timer::Deadline, RequestKind::Change(change)) => {
-                let answer = change.quorum_failure(QuorumFailure::TimedOut);
-                self.finish(cx, id, answer);
-            }
-            (Timer::Deadline, RequestKind::Status(_)) => self.finish_status(cx, id),
-            (Timer::Deadline, RequestKind::Repair(_)) => self.finish_repair(cx, id),
-            // `membership` answers this request.
-            (Timer::Deadline, RequestKind::Apply) => {}
-            (Timer::Deadline, RequestKind::Forward(forward)) => {
-                let answer = forward.quorum_failure(QuorumFailure::TimedOut);
-                self.finish(cx, id, answer);
-            }
-            (Timer::Deadline, RequestKind::List(list)) => {
-                let answer = list.quorum_failure(QuorumFailure::TimedOut);
-                self.finish(cx, id, answer);
-            }
-            (Timer::Escalation, RequestKind::Write(write)) => {
+        let kind = self.requests.get_mut(&id).map(|state| &mut state.kind);
+        match (timer, kind) {
+            (Timer::Deadline, _) => self.on_deadline(cx, id),
+            (Timer::Repair, _) => self.send_waiting_repair(cx, id),
+            (Timer::Reservation, _) => self.end_reservation(cx, id),
+            (Timer::Relay, _) => self.bypass_relays(cx, id),
+            (Timer::Resend, _) => self.resend_write(cx, id),
+            (Timer::Reconnect, _) => self.on_reconnect_timeout(cx, id),
+            (Timer::Hedge, Some(RequestKind::Read(_))) => self.on_hedge(cx, id),
+            (Timer::Hedge, Some(RequestKind::Forward(_))) => self.hedge_forward(cx, id),
+            (Timer::Escalation, Some(RequestKind::Read(_))) => self.escalate_read(cx, id),
+            (Timer::Escalation, Some(RequestKind::List(_))) => self.escalate_list(cx, id),
+            (Timer::Escalation, Some(RequestKind::Write(write))) => {
                 write.prefers_primaries = false;
                 self.advance_write(cx, id);
             }
-            (Timer::Escalation, RequestKind::List(_)) => self.escalate_list(cx, id),
-            (Timer::Escalation, RequestKind::Read(read)) => {
-                let queries = read.escalate(now);
-                if let Some(log) = &mut state.request_cx.explain_log {
-                    log.queried(now, &queries);
-                }
-                if !queries.is_empty() {
-                    cx.emit(Event::ReadEscalated);
-                }
-                let (deadline, target) = (state.request_cx.deadline, read.target.clone());
-                self.send_queries(cx, id, deadline, &target, queries);
-                self.advance_read(cx, id);
+            (Timer::Hedge | Timer::Escalation, _) => {}
+        }
+    }
+
+    fn on_deadline(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(state) = self.requests.get(&id) else {
+            return;
+        };
+        let failure = QuorumFailure::TimedOut;
+        let answer = match &state.kind {
+            RequestKind::Write(write) => write.quorum_failure(failure),
+            RequestKind::Read(read) => read.quorum_failure(failure),
+            RequestKind::Consensus(consensus) => consensus.quorum_failure(failure),
+            RequestKind::Forward(forward) => forward.quorum_failure(failure),
+            RequestKind::Change(change) => change.quorum_failure(failure),
+            RequestKind::List(list) => list.quorum_failure(failure),
+            RequestKind::Waiting(_) => WaitingRequest::timeout(),
+            RequestKind::Status(_) => return self.finish_status(cx, id),
+            RequestKind::Repair(_) => return self.finish_repair(cx, id),
+            // Its reads have the same deadline, and report which replicas did not reply.
+            RequestKind::PreRead(_) => return,
+            // `membership` responds to this request.
+            RequestKind::Apply => return,
+        };
+        self.finish(cx, id, answer);
+    }
+
+    /// Cancels all timers of a request that has ended.
+    pub(crate) fn cancel_timers(&mut self, cx: &NodeContext, id: RequestId, state: &RequestState) {
+        let mut cancel = |timer: Option<(Time, Timer)>| {
+            if let Some((at, timer)) = timer {
+                self.timers.remove(&(at, id, timer));
             }
-            (Timer::Reconnect, RequestKind::Read(read)) => {
-                let answer = read.quorum_failure(QuorumFailure::Unreachable);
-                self.on_reconnect_timeout(cx, id, answer);
+        };
+        let (request_cx, kind) = (&state.request_cx, &state.kind);
+        let escalation = |delay| (request_cx.began.after(delay), Timer::Escalation);
+        cancel(Some((request_cx.deadline, Timer::Deadline)));
+        cancel(kind.reconnect_deadline().map(|at| (at, Timer::Reconnect)));
+        match kind {
+            RequestKind::Write(write) => {
+                cancel(request_cx.ownership.map(|_| escalation(PRIMARIES_TIME_MAX)));
+                cancel(write.resend_at.map(|at| (at, Timer::Resend)));
+                cancel(write.relays.overdue_at().map(|at| (at, Timer::Relay)));
             }
-            (Timer::Reconnect, RequestKind::Forward(forward)) => {
-                let answer = forward.quorum_failure(QuorumFailure::Unreachable);
-                self.on_reconnect_timeout(cx, id, answer);
+            RequestKind::Read(read) => cancel(read.timer),
+            RequestKind::Forward(forward) => cancel(forward.timer),
+            RequestKind::List(_) => {
+                cancel(Some(escalation(cx.config.limits.list_escalation_timeout)));
             }
-            (Timer::Hedge, RequestKind::Read(_)) => self.on_hedge(cx, id),
-            (Timer::Hedge, RequestKind::Forward(_)) => self.hedge_forward(cx, id),
-            (Timer::Relay, RequestKind::Write(_)) => self.bypass_relays(cx, id),
-            (Timer::Resend, RequestKind::Write(_)) => self.resend_write(cx, id),
-            (
-                Timer::Hedge
-                | Timer::Escalation
-                | Timer::Relay
-                | Timer::Resend
-                | Timer::Reconnect
-                | Timer::Repair
-                | Timer::Reservation,
-                _,
-            ) => {}
+            RequestKind::PreRead(_)
+            | RequestKind::Consensus(_)
+            | RequestKind::Waiting(_)
+            | RequestKind::Change(_)
+            | RequestKind::Status(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Apply => {}
         }
     }
 }

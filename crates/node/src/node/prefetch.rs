@@ -2,7 +2,7 @@
 //! block on the disk. Decision 42 gives the reasons.
 //!
 //! - Requests to the replica are parked here, and writes of clients in
-//!   `coordinator::waiting`. `context::parked` keeps both, and their order.
+//!   `coordinator::prefetch`. `context::parked` keeps both, and their order.
 //! - Background work and listings run in steps. Before each step, they ask their
 //!   [`Prefetch`](crate::replica::rows::prefetch::Prefetch).
 

@@ -13,9 +13,8 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Coverage, Header, List, Listing,
-    Message, Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId,
-    Superseded,
+    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Coverage, List, Listing, Message,
+    Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId, Superseded,
 };
 use quorate_ring::NodeId;
 
@@ -200,11 +199,7 @@ impl Coordinator {
             id,
             ReplicaRequest::Bucket(Box::new(entry.clone())),
         ));
-        let request_cx = &self.requests[&id].request_cx;
-        let header = Header {
-            trace: request_cx.trace,
-            ..cx.header(request_cx.deadline)
-        };
+        let header = self.requests[&id].request_cx.replica_header(cx);
         for node in cx.up_peers() {
             let request = ReplicaRequest::Bucket(Box::new(entry.clone()));
             let message = Message::Replica(id, header.clone(), request);
@@ -218,11 +213,7 @@ impl Coordinator {
         let Some(change) = self.change_state(id) else {
             return;
         };
-        let request_cx = &self.requests[&id].request_cx;
-        let header = Header {
-            trace: request_cx.trace,
-            ..cx.header(request_cx.deadline)
-        };
+        let header = self.requests[&id].request_cx.replica_header(cx);
         let request = ReplicaRequest::Bucket(Box::new(change.proposed.clone()));
         cx.send(node, Message::Replica(id, header, request));
     }

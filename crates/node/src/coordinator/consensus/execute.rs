@@ -18,8 +18,8 @@ use crate::coordinator::consensus::lock::{Lock, decode_lock};
 use crate::coordinator::consensus::request::{ConsensusState, ExecutionResult};
 use crate::coordinator::consensus::term::Term;
 use crate::coordinator::operations::{decode_operations, purpose_of};
+use crate::coordinator::write::checks::{check_room_and_clock, check_writable};
 use crate::coordinator::write::plan::WritePlan;
-use crate::coordinator::write::put::{check_room_and_clock, vnode_write};
 use crate::coordinator::write::state::WriteState;
 use crate::permissions::Permission;
 use crate::replica::rows::corrupt;
@@ -210,10 +210,10 @@ impl Batch<'_> {
         let mut write_plan = WritePlan::new(cx, target, None, write.clone(), operations)?;
         write_plan.session = session;
         let (requirements, only_reads) = (write_plan.requirements()?, write_plan.only_reads());
-        requests.check_writable(cx, write_plan.target(), &requirements)?;
+        check_writable(cx, write_plan.target(), &requirements)?;
         check_room_and_clock(cx, &write_plan, &requirements)?;
         let mut state = WriteState::new(&write_plan, requirements);
-        let write = vnode_write(cx, write_plan, &state.requirements);
+        let write = write_plan.into_vnode_write(cx, &state.requirements);
         let written = cx.replica.compute_write(write, views)?;
 
         let mut changes = Vec::new();

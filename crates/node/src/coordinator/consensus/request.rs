@@ -11,12 +11,14 @@ use crate::cluster::quorum::QuorumFailure;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::consensus::round::Round;
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::paths::consensus::needs_quorum_read;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{check_group, targets_of};
 use crate::coordinator::write::pre_read::READS_MAX;
 use crate::coordinator::write::state::WriteState;
-use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
+use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestKind};
 use crate::small_map::SmallMap;
 
 /// The state of a get or write that waits for the proposer of its vnode.
@@ -83,15 +85,13 @@ impl ConsensusState {
 }
 
 impl Coordinator {
-    /// Passes a request to the proposer of its vnode. `target` is that of its first key.
+    /// Passes a request to the proposer of its vnode.
     pub(crate) fn begin_consensus(
         &mut self,
         cx: &mut NodeContext,
-        request_cx: RequestContext,
-        target: Target,
-        is_in_session: bool,
-        request: Request,
+        req: KeyRequest,
     ) -> Result<(), Refusal> {
+        let (target, request, is_in_session) = (req.target, req.request, req.session.is_some());
         let vnode = target.vnode;
         let targets = match &request {
             Request::Write(write) => targets_of(cx, target, is_in_session, write)?,
@@ -108,14 +108,13 @@ impl Coordinator {
             refused_for: None,
             outcome: None,
         };
-        let id = self.start(cx, request_cx, RequestKind::Consensus(Box::new(state)));
+        let id = self.start(cx, req.request_cx, RequestKind::Consensus(Box::new(state)));
         self.proposers.enqueue(vnode, id);
         Ok(())
     }
 
-    /// Begins to read the keys of a request from a quorum, unless it has done so in this term. A
-    /// replica that has caught up reads only for a client that asks for more than a majority.
-    /// Returns whether reads have begun.
+    /// Starts quorum reads of a request's keys if it needs them, at most once per term. Returns
+    /// whether it did.
     pub(super) fn begin_catch_up_reads(
         &mut self,
         cx: &mut NodeContext,
@@ -126,10 +125,9 @@ impl Coordinator {
         let Some(state) = self.consensus_state_mut(id) else {
             return false;
         };
-        let options = state.request.options().copied().unwrap_or_default();
-        let asks_more =
-            || QuorumRequirements::new(&state.targets[0], &options, None).exceeds_read_majority();
-        if state.read_in == Some(term) || (is_caught_up && !asks_more()) {
+        if state.read_in == Some(term)
+            || !needs_quorum_read(&state.request, &state.targets[0], is_caught_up)
+        {
             return false;
         }
         (state.read_in, state.next_read) = (Some(term), 0);

@@ -6,20 +6,25 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext, remaining_ms};
+use crate::coordinator::destination::RoutingConstraints;
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::forward::candidates::current_candidates;
 use crate::coordinator::forward::state::{ForwardAction, ForwardState};
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::paths::failover_candidates;
 use crate::coordinator::waiting::Stage;
-use crate::coordinator::{Coordinator, RequestContext, RequestKind};
+use crate::coordinator::{Coordinator, RequestKind};
 
 impl Coordinator {
     /// Forwards a request to the first of these nodes that accepts it.
     pub(crate) fn forward(
         &mut self,
         cx: &mut NodeContext,
-        mut request_cx: RequestContext,
-        mut state: ForwardState,
+        req: KeyRequest,
+        routing: RoutingConstraints,
+        candidates: Vec<NodeId>,
     ) -> Result<(), Refusal> {
+        let mut request_cx = req.request_cx;
+        let mut state = ForwardState::new(req.header, req.request, routing, candidates);
         let request = &state.request;
         if let Some((bucket, key)) = request.target().filter(|_| request.explains()) {
             // This explanation is needed only if no other node answers. An answer from another node
@@ -53,7 +58,7 @@ impl Coordinator {
         let RequestKind::Forward(forward) = &mut state.kind else {
             return false;
         };
-        while let Some(node) = forward.next(|forward| current_candidates(cx, forward)) {
+        while let Some(node) = forward.next(|it| failover_candidates(cx, &it.request, it.routing)) {
             if node == cx.config.me {
                 self.coordinate_forwarded(cx, id);
                 return true;
@@ -111,8 +116,8 @@ impl Coordinator {
             .map(|(bucket, key)| cx.target(bucket, key));
         let replicas = target
             .iter()
-            .flat_map(|target| forward.routing.locality.replicas(cx, target));
-        let refusal = cx.no_replica_in_reach(replicas.map(|replica| replica.node));
+            .flat_map(|target| forward.routing.locality.nodes(cx, target));
+        let refusal = cx.no_replica_in_reach(replicas);
         self.finish(cx, id, Answer::Refused(refusal));
     }
 

@@ -1,10 +1,8 @@
 //! Forwards requests that another node should coordinate.
 //!
-//! - `candidates` chooses the node that coordinates a request.
 //! - `state` has the state of one forwarded request, and `failover` sends it.
 //! - `shutdown` lets a node stop without losing the answers to forwarded writes.
 
-pub(crate) mod candidates;
 pub(crate) mod failover;
 pub(crate) mod shutdown;
 pub(crate) mod state;

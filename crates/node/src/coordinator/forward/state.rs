@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::coordinator::Timer;
-use crate::coordinator::forward::candidates::RoutingConstraints;
+use crate::coordinator::destination::RoutingConstraints;
 use crate::time::Time;
 
 /// The state of a request that another node coordinates.
@@ -142,7 +142,7 @@ impl ForwardState {
     /// The nodes that may become the second coordinator. Empty if the request must not be hedged:
     /// it is a write or precedes one, was hedged before, or has no coordinator now.
     pub(crate) fn untried(&self) -> &[NodeId] {
-        let is_fixed = self.request.is_write() || self.routing.exclusive.is_some();
+        let is_fixed = self.request.is_write() || self.routing.needs_owner;
         if self.hedged || is_fixed || self.at.is_none() {
             &[]
         } else {
@@ -179,7 +179,7 @@ impl ForwardState {
         let is_double = self.at.is_some() && self.hedge.is_some();
         // If a node is overloaded, it refuses only some of the exclusive writes. So another node
         // must not coordinate the others, because both could succeed.
-        let is_final = is_overloaded(&answer) && self.routing.exclusive.is_some();
+        let is_final = is_overloaded(&answer) && self.routing.needs_owner;
         let may_continue =
             !is_final && (answer.may_succeed_elsewhere() || (is_double && is_cut_off(&answer)));
         if !may_continue {

@@ -1,10 +1,13 @@
-//! Begins a quorum read: checks that it can succeed, and ranks the replicas and fallbacks.
+//! The quorum read, in the order in which it runs: rank the replicas, query R of them, merge their
+//! replies, repair stale replicas, and respond.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, DotSet, Record};
-use quorate_protocol::{Answer, Header, Merge, Message, Read, Refusal, ReplicaRequest, RequestId};
+use quorate_causal::{DecodeError, Digest, DotSet, Record};
+use quorate_protocol::{
+    Answer, Header, Message, Read, Refusal, ReplicaReply, ReplicaRequest, RequestId,
+};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -55,10 +58,7 @@ impl Coordinator {
     pub(crate) fn advance_read(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
         loop {
-            let Some(state) = self.requests.get_mut(&id) else {
-                return;
-            };
-            let RequestKind::Read(read) = &mut state.kind else {
+            let Some((request_cx, read)) = self.read_request_mut(id) else {
                 return;
             };
             let queries = read.next(now);
@@ -70,14 +70,10 @@ impl Coordinator {
                 .filter_map(|query| Some((query.node, query.in_place_of?)));
             for (fallback, primary) in fallbacks {
                 cx.emit(Event::FallbackRead);
-                if let Some(log) = &mut state.request_cx.explain_log {
-                    log.add_fallback(&cx.layouts, fallback, primary);
-                }
+                request_cx.explain(|log| log.add_fallback(&cx.layouts, fallback, primary));
             }
-            if let Some(log) = &mut state.request_cx.explain_log {
-                log.queried(now, &queries);
-            }
-            let (deadline, target) = (state.request_cx.deadline, read.target.clone());
+            request_cx.explain(|log| log.queried(now, &queries));
+            let (deadline, target) = (request_cx.deadline, read.target.clone());
             self.send_queries(cx, id, deadline, &target, queries);
         }
         let replaces_recovering = self.replaces_recovering(cx, id);
@@ -107,13 +103,8 @@ impl Coordinator {
     fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
         let refused = self.read_state(id).filter(|read| read.refusal.is_some());
         let write = refused.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
-        write.is_some_and(|write| {
-            write
-                .write_plan
-                .keys
-                .iter()
-                .all(|key| !key.plan.needs_primary)
-        }) && !cx.is_starting()
+        let keys = write.map(|write| &write.write_plan.keys);
+        keys.is_some_and(|keys| keys.iter().all(|key| !key.plan.needs_primary)) && !cx.is_starting()
     }
 
     /// Sends the messages of a read to replicas.
@@ -177,9 +168,65 @@ impl Coordinator {
         }
     }
 
+    /// Counts a replica's reply. `repeats` identifies the query that it responds to.
+    pub(crate) fn on_read_reply(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        from: NodeId,
+        reply: ReplicaReply,
+        repeats: u32,
+    ) {
+        let Some(read) = self.read_state_mut(id) else {
+            return;
+        };
+        match reply {
+            ReplicaReply::Digest(digest) => read.on_digest(from, Digest(digest)),
+            ReplicaReply::Record(bytes) => match decode_reply(&bytes) {
+                Ok(record) => read.on_record(from, record, DotSet::new(), repeats),
+                Err(_) => read.lost(from),
+            },
+            ReplicaReply::Incomplete { record, removed } => {
+                match decode_reply(&record).and_then(|r| Ok((r, DotSet::decode(&removed)?))) {
+                    Ok((record, removed)) => read.on_record(from, record, removed, repeats),
+                    Err(_) => read.lost(from),
+                }
+            }
+            // The read starts again once this node knows the layouts of the other node.
+            ReplicaReply::Refused(Refusal::WrongLayout { .. }) => {
+                read.on_disconnect(from);
+                cx.on_wrong_layout(from);
+            }
+            ReplicaReply::Refused(refusal) => {
+                read.refusal = Some(refusal);
+                read.lost(from);
+            }
+            _ => read.lost(from),
+        }
+        self.advance_read(cx, id);
+    }
+
+    /// Queries all remaining replicas, because the first ones have not replied in time.
+    pub(crate) fn escalate_read(&mut self, cx: &mut NodeContext, id: RequestId) {
+        if self.postpones_escalation(cx, id) {
+            return;
+        }
+        let Some((request_cx, read)) = self.read_request_mut(id) else {
+            return;
+        };
+        let queries = read.escalate(cx.now);
+        request_cx.explain(|log| log.queried(cx.now, &queries));
+        if !queries.is_empty() {
+            cx.emit(Event::ReadEscalated);
+        }
+        let (deadline, target) = (request_cx.deadline, read.target.clone());
+        self.send_queries(cx, id, deadline, &target, queries);
+        self.advance_read(cx, id);
+    }
+
     /// Enough replicas have replied to a read. Repairs stale replicas. Then it answers the client,
     /// or continues with the write that waited for the read.
-    pub(crate) fn on_read_quorum(&mut self, cx: &mut NodeContext, id: RequestId) {
+    fn on_read_quorum(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
@@ -195,25 +242,10 @@ impl Coordinator {
             cx.emit(Event::ReadForSession);
         }
         let mut outcome = read.outcome();
-        if !outcome.repairs.is_empty() {
-            cx.emit(Event::DigestMismatch);
-        }
         let now_ms = cx.replica.wall_clock().now_ms;
         let replicas_agree = outcome.repairs.is_empty();
-        for (node, missing) in std::mem::take(&mut outcome.repairs) {
-            let target = &read.target;
-            let merge = Merge::new(
-                target.vnode,
-                target.id,
-                target.key_bytes(),
-                missing.encode(),
-            );
-            let is_grouped = target.policy.grouping != quorate_crdt::Grouping::None;
-            let sent = self.send_read_repair(cx, node, merge, is_grouped, request_cx.trace);
-            if let Some(log) = request_cx.explain_log.as_mut().filter(|_| sent) {
-                log.repaired(cx.now, node, &missing);
-            }
-        }
+        let repairs = std::mem::take(&mut outcome.repairs);
+        self.repair_replicas(cx, &mut request_cx, &read.target, repairs);
         let session = read.requirements.session.as_deref();
         let rules = read.target.policy.rules();
         let log = request_cx.explain_log.as_mut();
@@ -254,7 +286,7 @@ impl Coordinator {
 }
 
 /// Lets the reachable fallbacks take the place of primaries that do not answer a read.
-pub(crate) fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
+fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
     let (placement, partition) = (
         read.target.policy.placement.clone(),
         read.target.vnode.partition,
@@ -287,7 +319,7 @@ fn check_readable(
 }
 
 /// Decodes the record in a replica's reply. No bytes mean an empty record.
-pub(crate) fn decode_reply(bytes: &Bytes) -> Result<Record, DecodeError> {
+fn decode_reply(bytes: &Bytes) -> Result<Record, DecodeError> {
     if bytes.is_empty() {
         Ok(Record::new())
     } else {

@@ -19,13 +19,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_causal::Record;
+use quorate_crdt::Grouping;
 use quorate_protocol::{Header, Merge, Message, ReplicaRequest, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
+use crate::cluster::target::Target;
 use crate::config::Limits;
 use crate::context::{Local, NodeContext};
-use crate::coordinator::{Coordinator, Timer};
+use crate::coordinator::{Coordinator, RequestContext, Timer};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -67,6 +70,27 @@ pub(crate) struct ReadRepairs {
 }
 
 impl Coordinator {
+    /// Repairs the stale replicas that a read has found. `repairs` has what each one is missing.
+    pub(super) fn repair_replicas(
+        &mut self,
+        cx: &mut NodeContext,
+        request_cx: &mut RequestContext,
+        target: &Target,
+        repairs: Vec<(NodeId, Record)>,
+    ) {
+        if !repairs.is_empty() {
+            cx.emit(Event::DigestMismatch);
+        }
+        let is_grouped = target.policy.grouping != Grouping::None;
+        for (node, missing) in repairs {
+            let key = target.key_bytes();
+            let merge = Merge::new(target.vnode, target.id, key, missing.encode());
+            if self.send_read_repair(cx, node, merge, is_grouped, request_cx.trace) {
+                request_cx.explain(|log| log.repaired(cx.now, node, &missing));
+            }
+        }
+    }
+
     /// Sends a stale replica the values and tombstones that it lacks. `is_grouped` says whether the
     /// bucket has groups. Returns false and sends nothing if the replica is unreachable, if a limit
     /// is reached, or if a repair of the same keys is waiting. This does no harm, because the next

@@ -8,11 +8,11 @@
 //! Only reads wait, because they change nothing and can be sent twice. If a write has lost its
 //! replicas, its outcome is unknown, and the client is told so at once.
 
-use quorate_protocol::{Answer, RequestId};
+use quorate_protocol::RequestId;
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::quorum::QuorumState;
+use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, RequestKind, Timer};
 use crate::time::Time;
@@ -56,22 +56,18 @@ impl Coordinator {
         waits
     }
 
-    /// The time to reconnect is over. Ends the request with this answer, unless it can go on by
-    /// now.
-    pub(crate) fn on_reconnect_timeout(
-        &mut self,
-        cx: &mut NodeContext,
-        id: RequestId,
-        answer: Answer,
-    ) {
-        let is_stuck = match self.requests.get(&id).map(|c| &c.kind) {
-            Some(RequestKind::Read(read)) => read.quorum_state() == QuorumState::Unreachable,
-            Some(RequestKind::Forward(forward)) => forward.at().is_none(),
-            _ => false,
+    /// Fails a request that still cannot make progress at the end of its grace period.
+    pub(crate) fn on_reconnect_timeout(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let answer = match self.requests.get(&id).map(|state| &state.kind) {
+            Some(RequestKind::Read(read)) if read.quorum_state() == QuorumState::Unreachable => {
+                read.quorum_failure(QuorumFailure::Unreachable)
+            }
+            Some(RequestKind::Forward(forward)) if forward.at().is_none() => {
+                forward.quorum_failure(QuorumFailure::Unreachable)
+            }
+            _ => return,
         };
-        if is_stuck {
-            self.finish(cx, id, answer);
-        }
+        self.finish(cx, id, answer);
     }
 
     /// A node is reachable again. Reads that still need replies ask it. Forwarded requests that

@@ -1,12 +1,14 @@
-//! Coordinates writes: puts, deletes, changes and new expiry times.
+//! Coordinates writes: puts, deletes, CRDT updates and TTL changes. Start with `put`, which has the
+//! quorum write from beginning to end. The other modules supply its parts:
 //!
-//! - `plan` decides what a write does to each of its keys.
-//! - `pre_read` reads the keys first, if the write depends on their values.
-//! - `state` has the state of one write.
-//! - `put` passes a write to the local replica.
-//! - `sloppy` finds fallbacks for unreachable primaries. Reads use it, too.
-//! - `relay` sends a write only once to each other region.
+//! - `plan` decodes a write, `pre_read` reads its keys if necessary, and `checks` rejects it early.
+//! - `state` counts acknowledgements, `messages` sends the copies, and `events` reports metrics.
+//! - `sloppy` chooses fallbacks, and `retry` handles rejections and lost connections.
+//! - `relay` sends a write only once to each remote region.
 
+pub(crate) mod checks;
+pub(crate) mod events;
+pub(crate) mod messages;
 pub(crate) mod plan;
 pub(crate) mod pre_read;
 pub(crate) mod put;

@@ -8,15 +8,13 @@ use quorate_protocol::{
     Action, Condition, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
 };
 
-use crate::cluster::buckets::{Policy, not_found};
+use crate::cluster::buckets::not_found;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::operations::DecodedOperations;
-use crate::coordinator::requirements::{QuorumRequirements, WriteRequirements, write_requirements};
-use crate::coordinator::waiting::tries_header;
-use crate::coordinator::{Coordinator, RequestContext};
+use crate::coordinator::operations::{DecodedOperations, tries_header};
+use crate::coordinator::requirements::{WriteRequirements, write_requirements};
 use crate::kinds::only_reads;
-use crate::permissions::Permission;
+use crate::replica::VnodeWrite;
 use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
 use crate::replica::write::extensions::ExpiryRead;
@@ -25,64 +23,30 @@ use crate::replica::write::extensions::ExpiryRead;
 #[derive(Debug)]
 pub(crate) struct PlannedKey {
     pub(crate) target: Target,
-    /// What this node's own replica will be told.
+    /// The write to apply to the local replica.
     pub(crate) plan: KeyPlan,
     pub(crate) read_before_write: ReadBeforeWrite,
     /// Whether all replicas that were asked before the write had the same values.
     pub(crate) replicas_agree: bool,
 }
 
-/// Whether a write reads its key from a quorum first.
+/// Whether a write first reads its key from a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadBeforeWrite {
     Skip,
-    /// The write goes on without the result if the read fails or takes too long. This is for a put
-    /// without a context while this node's replica may be behind. Such a put replaces the values
-    /// that its coordinator has (rule R17). It is also for a write that has met an expired value.
+    /// The write proceeds without the result if the read fails or takes too long.
     BestEffort,
-    /// The write depends on the result.
+    /// The write fails if the read does.
     Required,
 }
 
-/// An *exclusive* write: if several clients send it at the same time, only one succeeds. Examples
-/// are a put on condition that the key is absent, and an increment with a minimum. Some kinds have
-/// only exclusive writes ([`quorate_crdt::KindProperties::is_exclusive`]).
-///
-/// Only the replica that makes a write can check and write in one step. So all nodes send the
-/// exclusive writes of a key to the same coordinator: the first node of its preference list that is
-/// up. If nodes disagree about which one that is, only one is the owner (`ownership`). Only
-/// coordinators that cannot reach each other may accept conflicting writes. Linearizable
-/// buckets prevent that by `consensus`. All their requests are exclusive.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Exclusive {
-    /// Whether it adds data. A node whose disk is nearly full refuses such writes.
-    pub(crate) adds: bool,
-}
-
-impl Exclusive {
-    /// `None` if the write is not exclusive. `policy` is that of its bucket.
-    pub(crate) fn of(
-        policy: &Policy,
-        write: &Write,
-        operations: &DecodedOperations,
-    ) -> Option<Self> {
-        let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
-        // A delete and a new expiry time have no operations.
-        let is_exclusive = policy.values.is_exclusive
-            || policy.is_linearizable()
-            || conditions.any(|condition| *condition != Condition::Present)
-            || operations.iter().flatten().any(Operation::is_exclusive);
-        let puts = |key: &KeyWrite| matches!(key.action, Action::Put(_));
-        is_exclusive.then(|| Exclusive {
-            adds: write.keys.iter().any(puts) || operations.iter().flatten().any(Operation::adds),
-        })
-    }
-}
+/// The read-before-write rule of a request path (`paths`).
+pub(crate) type ReadRule = fn(&NodeContext, &Target, &KeyPlan) -> ReadBeforeWrite;
 
 impl PlannedKey {
-    /// Plans the write to one key. `operations` are its decoded operations.
-    pub(crate) fn new(
-        cx: &mut NodeContext,
+    /// Validates and decodes the write to one key. It schedules no read.
+    fn new(
+        cx: &NodeContext,
         target: Target,
         options: &Options,
         session: Option<&Session>,
@@ -111,58 +75,8 @@ impl PlannedKey {
             // This happens only right after the start.
             return Err(Refusal::Overloaded);
         }
-        // A kind with commands cannot delete a part of a value. So a delete with a context requires
-        // that the context covers all of it.
-        let deletes_all = kind.has_commands && write.action == quorate_crdt::Action::Delete;
-        let implied = (deletes_all && write.context.is_some()).then_some(Condition::Unchanged);
-        let condition = condition.or(implied);
-        let has_commands = kind.runs_commands(&write.action);
-        let condition_reads = match &condition {
-            None => false,
-            // Like any other command that depends on the value, it reads only if this node's
-            // replica may be behind.
-            Some(Condition::Unchanged) if has_commands => false,
-            // If another value has been stored since, both stay as siblings. So this node's own
-            // replica is enough to find out.
-            Some(Condition::Unchanged) => !kind.has_siblings || target.is_away_from_home(),
-            Some(_) => true,
-        };
-        let overwrites = matches!(write.action, quorate_crdt::Action::Put(_))
-            && write.context.is_none()
-            && kind.has_siblings;
-        let (depends_on_value, is_behind) = match &write.action {
-            quorate_crdt::Action::Change(change) => {
-                let is_blind = change.operations.iter().all(Operation::is_blind);
-                // A write that only reads asks no other replica later.
-                let is_behind = has_commands
-                    && (cx.may_lack_exclusive_writes(&target)
-                        || (write.only_reads() && misses_replica_of_region(cx, &target)));
-                (!is_blind || condition.is_some(), is_behind)
-            }
-            // Another replica may have been the owner, and stored a value that this one lacks.
-            _ if condition == Some(Condition::Unchanged) => {
-                (false, cx.may_lack_exclusive_writes(&target))
-            }
-            _ => (
-                false,
-                overwrites && condition.is_none() && cx.may_be_behind(target.vnode),
-            ),
-        };
-        let needs_value = condition.is_some() || write.needs_value(false) || deletes_all;
-        let has_own_copy = cx.is_replica(target.vnode)
-            && cx.replica.may(Permission::ServeQuorumReads, target.vnode);
-        let must_read = condition_reads
-            || write.needs_read()
-            || (depends_on_value && is_behind)
-            || ((depends_on_value || needs_value) && !has_own_copy);
-        let read_before_write = if must_read {
-            ReadBeforeWrite::Required
-        } else if is_behind {
-            // Without a read, the write may lose to an earlier one that it does not know.
-            ReadBeforeWrite::BestEffort
-        } else {
-            ReadBeforeWrite::Skip
-        };
+        let condition = condition.or_else(|| implied_condition(&target, &write));
+        let needs_value = condition.is_some() || write.needs_value(false);
         let replicas = target.policy.placement.primaries(target.vnode.partition);
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
         Ok(PlannedKey {
@@ -173,12 +87,7 @@ impl PlannedKey {
                 rules,
                 write,
                 read: None,
-                expiry_read: match read_before_write {
-                    ReadBeforeWrite::Skip => ExpiryRead::NotTried,
-                    ReadBeforeWrite::BestEffort | ReadBeforeWrite::Required => {
-                        ExpiryRead::AlreadyPlanned
-                    }
-                },
+                expiry_read: ExpiryRead::NotTried,
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
                 max_siblings: target.policy.max_siblings,
@@ -186,10 +95,16 @@ impl PlannedKey {
                 tries_header,
             },
             target,
-            read_before_write,
+            read_before_write: ReadBeforeWrite::Skip,
             replicas_agree: false,
         })
     }
+}
+
+/// A Redis value cannot be deleted in part, so the context of a delete must cover all of it.
+fn implied_condition(target: &Target, write: &quorate_crdt::Write) -> Option<Condition> {
+    let deletes_context = write.action == quorate_crdt::Action::Delete && write.context.is_some();
+    (deletes_context && target.policy.values.has_commands).then_some(Condition::Unchanged)
 }
 
 /// A write that was planned and not sent yet.
@@ -209,7 +124,7 @@ impl WritePlan {
     /// Plans a write. `target` is that of its first key, and `operations` are its decoded
     /// operations.
     pub(crate) fn new(
-        cx: &mut NodeContext,
+        cx: &NodeContext,
         target: Target,
         session: Option<Arc<Session>>,
         write: Write,
@@ -254,34 +169,38 @@ impl WritePlan {
         let targets = self.keys.iter().map(|key| &key.target);
         write_requirements(targets, &self.options, self.session.as_ref())
     }
-}
 
-impl Coordinator {
-    /// Begins a write, or the reads that have to come first. `target` is that of its first key, and
-    /// `operations` are its decoded operations.
-    pub(crate) fn begin_write(
-        &mut self,
-        cx: &mut NodeContext,
-        mut request_cx: RequestContext,
-        target: Target,
-        session: Option<Arc<Session>>,
-        write: Write,
-        operations: DecodedOperations,
-    ) -> Result<(), Refusal> {
-        let write_plan = WritePlan::new(cx, target, session, write, operations)?;
-        let has_reads = write_plan
-            .keys
-            .iter()
-            .any(|key| key.read_before_write != ReadBeforeWrite::Skip);
-        if let Some(log) = &mut request_cx.explain_log {
-            let requirements =
-                QuorumRequirements::new(write_plan.target(), &write_plan.options, None);
-            log.set_needed(requirements.describe(has_reads, true));
+    /// Applies a read-before-write rule to each key. Returns whether any key needs a read.
+    pub(crate) fn schedule_reads(&mut self, cx: &NodeContext, rule: ReadRule) -> bool {
+        let mut has_reads = false;
+        for key in &mut self.keys {
+            key.read_before_write = rule(cx, &key.target, &key.plan);
+            if key.read_before_write != ReadBeforeWrite::Skip {
+                key.plan.expiry_read = ExpiryRead::AlreadyPlanned;
+                has_reads = true;
+            }
         }
-        if has_reads {
-            self.begin_pre_read(cx, request_cx, write_plan)
-        } else {
-            self.write(cx, request_cx, write_plan)
+        has_reads
+    }
+
+    /// Converts the plan into the input of the local replica.
+    pub(crate) fn into_vnode_write(
+        self,
+        cx: &NodeContext,
+        requirements: &WriteRequirements,
+    ) -> VnodeWrite {
+        VnodeWrite {
+            hint_for: None,
+            vnode: self.target().vnode,
+            keys: self.keys.into_iter().map(|key| key.plan).collect(),
+            session: requirements.session.clone(),
+            durable: requirements.durable,
+            not_before_ms: requirements.session.as_ref().map_or(0, |session| {
+                session.not_before_ms(cx.replica.wall_clock().now_ms)
+            }),
+            siblings_bytes_max: cx.config.limits.siblings_bytes_max,
+            answer_bytes_max: requirements.options.answer_bytes_max,
+            tombstones_kept_ms: cx.config.limits.tombstone_gc_interval.as_millis() as u64,
         }
     }
 }
@@ -308,16 +227,6 @@ pub(crate) fn targets_of(
         ..cx.target(&key_write.bucket, &key_write.key)
     });
     Ok(std::iter::once(first).chain(others).collect())
-}
-
-/// Whether a replica in this region is out of reach. It may then make its own writes.
-fn misses_replica_of_region(cx: &NodeContext, target: &Target) -> bool {
-    let placement = &target.policy.placement;
-    let mut replicas = placement.readers(target.vnode.partition).iter();
-    replicas.any(|replica| {
-        let is_in_reach = replica.node == cx.config.me || cx.is_up(replica.node);
-        replica.region == placement.region() && !is_in_reach
-    })
 }
 
 /// Converts an action for `quorate_crdt`.

@@ -1,11 +1,8 @@
 //! Read-before-write: a quorum read of the keys, if the write depends on their values. Most writes
 //! skip this.
 //!
-//! These writes need it: deletes without a causal context (rule R17), changes that remove something
-//! without a context, counters with a bound, writes with a condition, and expiry times that depend
-//! on the present one. A put without a context also reads its key if this node's replica may be
-//! behind, but it goes on without the result if the read takes too long. So does a write that would
-//! remove or restart an expired value (`replica/write/extensions.rs`).
+//! Each module in `paths` has the rule that selects these writes. The local replica also requests a
+//! read if a write would remove or restart an expired value (`replica/write/extensions.rs`).
 //!
 //! Other clients may write between the read and the write. So this node's own replica checks the
 //! conditions in the same step in which it writes (`replica/write/condition.rs`).
@@ -20,6 +17,7 @@ use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
 use crate::context::NodeContext;
 use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::write::checks::check_writable;
 use crate::coordinator::write::plan::{PlannedKey, ReadBeforeWrite, WritePlan};
 use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestContext, RequestKind};
 use crate::replica::units::BatchSize;
@@ -92,7 +90,7 @@ impl Coordinator {
         )
         .read()?;
         if !write_plan.only_reads() {
-            self.check_writable(cx, write_plan.target(), &write_plan.requirements()?)?;
+            check_writable(cx, write_plan.target(), &write_plan.requirements()?)?;
         }
         let left = request_cx.deadline.since(cx.now);
         let state = PreReadState {
@@ -215,7 +213,7 @@ impl Coordinator {
                 key.target = target;
             }
         }
-        if let Err(refusal) = self.write(cx, request_cx.clone(), write_plan) {
+        if let Err(refusal) = self.write_locally(cx, request_cx.clone(), write_plan) {
             self.send_answer(cx, request_cx, Answer::Refused(refusal));
         }
     }

@@ -27,47 +27,96 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::ReplicaNode;
+use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, Timer};
 use crate::small_map::SmallMap;
+use crate::time::Time;
 
-/// Chooses a relay in each other region in which more than one replica is reachable. Returns the
-/// relays, each with the replicas to which it passes the write on. `here` is this node's region.
-/// Unresponsive replicas are chosen only if all replicas of the region are unresponsive.
-///
-/// Different coordinators choose different relays, which spreads the load. The same coordinator
-/// always chooses the same relay, so that its writes share packets.
-pub(crate) fn choose(
-    replicas: &[ReplicaNode],
-    me: NodeId,
-    here: u16,
-    is_up: impl Fn(NodeId) -> bool,
-    is_unresponsive: impl Fn(NodeId) -> bool,
-) -> SmallMap<NodeId, Vec<NodeId>> {
-    let before = replicas.iter().filter(|s| s.region == here && s.node < me);
-    let place = before.count();
-    let mut regions: BTreeMap<u16, Vec<NodeId>> = BTreeMap::new();
-    for replica in replicas
-        .iter()
-        .filter(|s| s.region != here && is_up(s.node))
-    {
-        regions
-            .entry(replica.region)
-            .or_default()
-            .push(replica.node);
-    }
-    let mut relays = SmallMap::new();
-    for mut others in regions.into_values().filter(|nodes| nodes.len() > 1) {
-        others.sort_unstable();
-        let responsive = (0..others.len()).filter(|at| !is_unresponsive(others[*at]));
-        let responsive: Vec<usize> = responsive.collect();
-        let at = match responsive.len() {
-            0 => place % others.len(),
-            some => responsive[place % some],
+/// The relays of one write.
+#[derive(Debug, Default)]
+pub(crate) struct Relays {
+    /// The relay of each replica that does not receive the write directly.
+    by_replica: SmallMap<NodeId, NodeId>,
+    overdue_at: Option<Time>,
+}
+
+impl Relays {
+    /// Chooses the relays for a write to `target`.
+    pub(super) fn for_target(cx: &NodeContext, target: &Target) -> Self {
+        let placement = &target.policy.placement;
+        let is_unresponsive = |node: NodeId| {
+            let stats = &cx.peers[&node].stats;
+            cx.health.avoids(node) || stats.is_unresponsive(cx.now, &cx.config.limits)
         };
-        relays.insert(others.remove(at), others);
+        Relays::choose(
+            placement.primaries(target.vnode.partition),
+            cx.config.me,
+            placement.region(),
+            |node| cx.peers.get(&node).is_some_and(|peer| peer.up),
+            is_unresponsive,
+        )
     }
-    relays
+
+    /// Chooses a relay in each remote region with several reachable replicas, preferring responsive
+    /// ones. `here` is this node's region.
+    ///
+    /// Different coordinators choose different relays, which spreads the load. The same coordinator
+    /// always chooses the same relay, so that its writes share packets.
+    fn choose(
+        replicas: &[ReplicaNode],
+        me: NodeId,
+        here: u16,
+        is_up: impl Fn(NodeId) -> bool,
+        is_unresponsive: impl Fn(NodeId) -> bool,
+    ) -> Self {
+        let before = replicas.iter().filter(|s| s.region == here && s.node < me);
+        let rank = before.count();
+        let mut regions: BTreeMap<u16, Vec<NodeId>> = BTreeMap::new();
+        for it in replicas {
+            if it.region != here && is_up(it.node) {
+                regions.entry(it.region).or_default().push(it.node);
+            }
+        }
+        let mut relays = Relays::default();
+        for mut nodes in regions.into_values().filter(|nodes| nodes.len() > 1) {
+            nodes.sort_unstable();
+            let responsive = nodes.iter().copied().filter(|node| !is_unresponsive(*node));
+            let relay = responsive.cycle().nth(rank);
+            let relay = relay.unwrap_or(nodes[rank % nodes.len()]);
+            for node in nodes.into_iter().filter(|node| *node != relay) {
+                relays.by_replica.insert(node, relay);
+            }
+        }
+        relays
+    }
+
+    /// The relay through which a replica receives the write, if any.
+    pub(crate) fn relay_of(&self, node: NodeId) -> Option<NodeId> {
+        self.by_replica.get(&node).copied()
+    }
+
+    /// The replicas that receive the write through `relay`.
+    pub(super) fn behind(&self, relay: NodeId) -> impl Iterator<Item = NodeId> {
+        let relayed = self.by_replica.iter().filter(move |(_, by)| **by == relay);
+        relayed.map(|(node, _)| *node)
+    }
+
+    /// The relay of each replica that `select` accepts.
+    pub(super) fn serving(&self, select: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
+        let all = self.by_replica.iter();
+        all.filter_map(move |(node, relay)| select(*node).then_some(*relay))
+    }
+
+    /// Stops relying on a relay for this replica. Returns whether it had one.
+    pub(super) fn remove(&mut self, node: NodeId) -> bool {
+        self.by_replica.remove(&node).is_some()
+    }
+
+    /// When the relay timer fires. `None` if the write waits for no relay.
+    pub(crate) fn overdue_at(&self) -> Option<Time> {
+        self.overdue_at
+    }
 }
 
 impl Coordinator {
@@ -84,7 +133,7 @@ impl Coordinator {
         self.hedging.deposit(&cx.config.limits);
         let due = now.after(timeout);
         if let Some(write) = self.write_state_mut(id) {
-            write.relays_due = Some(due);
+            write.relays.overdue_at = Some(due);
             self.timers.insert((due, id, Timer::Relay));
         }
     }
@@ -103,7 +152,9 @@ impl Coordinator {
             return;
         };
         let overdue = write.awaited_relays().into_iter();
-        let nodes: Vec<NodeId> = overdue.flat_map(|relay| write.relayed_by(relay)).collect();
+        let nodes: Vec<NodeId> = overdue
+            .flat_map(|relay| write.relays.behind(relay))
+            .collect();
         if nodes.is_empty() {
             return;
         }
@@ -157,11 +208,12 @@ mod tests {
             replicas.rotate_left(1);
             let mut seen = BTreeSet::new();
             for me in (0..3).map(NodeId) {
-                let relays = choose(&replicas, me, 0, |_| true, |_| false);
-                assert_eq!(relays.len(), 2);
-                for (relay, others) in relays {
+                let relays = Relays::choose(&replicas, me, 0, |_| true, |_| false);
+                let chosen = BTreeSet::from_iter(relays.serving(|_| true));
+                assert_eq!(chosen.len(), 2);
+                for relay in chosen {
                     assert_eq!(relay.0 % 3, me.0);
-                    let mut region: Vec<u64> = others.iter().map(|n| n.0).collect();
+                    let mut region: Vec<u64> = relays.behind(relay).map(|n| n.0).collect();
                     region.push(relay.0);
                     region.sort_unstable();
                     assert!([[3, 4, 5], [6, 7, 8]].iter().any(|r| region == r));
@@ -176,11 +228,16 @@ mod tests {
     fn a_relay_is_reachable_and_responsive() {
         let replicas = replicas(&[0, 1, 1, 1, 2]);
         let me = NodeId(0);
-        let relays = choose(&replicas, me, 0, |n| n.0 != 1, |n| n.0 == 2);
-        assert_eq!(relays, SmallMap::from_iter([(NodeId(3), vec![NodeId(2)])]));
+        let relays = Relays::choose(&replicas, me, 0, |n| n.0 != 1, |n| n.0 == 2);
+        assert_eq!(
+            relays.by_replica,
+            SmallMap::from_iter([(NodeId(2), NodeId(3))])
+        );
         // If all are unresponsive, one of them is chosen anyway.
-        assert_eq!(choose(&replicas, me, 0, |n| n.0 != 1, |_| true).len(), 1);
+        let relays = Relays::choose(&replicas, me, 0, |n| n.0 != 1, |_| true);
+        assert_eq!(relays.by_replica.len(), 1);
         // A single replica gets its copy from the coordinator.
-        assert!(choose(&replicas, me, 0, |n| n.0 > 2, |_| false).is_empty());
+        let relays = Relays::choose(&replicas, me, 0, |n| n.0 > 2, |_| false);
+        assert!(relays.by_replica.is_empty());
     }
 }

@@ -1,73 +1,102 @@
-//! Resends a write after the fan-out: to a new replica, past a failed relay, or to a replica that
-//! rejected it temporarily. Merges are idempotent, so a duplicate is harmless.
+//! Handles replicas that reject a write or disconnect: retries, or falls back to a hint. Merges are
+//! idempotent, so a duplicate is harmless.
 
 use std::time::Duration;
 
-use quorate_protocol::{Header, Merge, Message, ReplicaRequest, RequestId, Route};
+use quorate_protocol::{QuorumCause, Refusal, RequestId, Route};
 use quorate_ring::NodeId;
 
-use crate::cluster::latency::RpcKind;
-use crate::context::{Local, NodeContext, remaining_ms};
-use crate::coordinator::{ATTEMPTS_MAX, Coordinator, RequestKind, Timer};
+use crate::api::Event;
+use crate::context::NodeContext;
+use crate::coordinator::write::messages::send_to_primary;
+use crate::coordinator::write::sloppy::needs_hint;
+use crate::coordinator::{ATTEMPTS_MAX, Coordinator, Timer};
 
 /// The pause before a write is sent again to a replica that is being bootstrapped.
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
 
 impl Coordinator {
-    /// Sends a write to one more replica, or to the same one again. This node's own replica must
-    /// have made the write already.
-    pub(crate) fn send_write_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
-        let now = cx.now;
-        let (me, version) = (cx.config.me, cx.layouts.version());
-        let is_up = cx.is_up(node);
-        let Some(state) = self.requests.get_mut(&id) else {
+    /// Handles a node's rejection of a write.
+    pub(super) fn on_write_refused(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        from: NodeId,
+        refusal: &Refusal,
+    ) {
+        let Some(write) = self.write_state_mut(id) else {
             return;
         };
-        let (deadline, trace) = (state.request_cx.deadline, state.request_cx.trace);
-        let RequestKind::Write(write) = &mut state.kind else {
-            return;
-        };
-        let Some(changes) = write.changes() else {
-            return;
-        };
-        let is_too_often = write.has_exhausted_attempts(node, ATTEMPTS_MAX);
-        write.mark_sent(node);
-        let vnode = write.target.vnode;
-        let mut all = changes.iter();
-        if all.any(|change| cx.is_gone_here(vnode, change)) {
-            // Do not ask for a hint. It would bring the value back as well.
-            return self.mark_write_failed(id, node);
+        let is_primary = !write.fallbacks.has(from);
+        match refusal {
+            // The write is retried once both nodes have the same layouts.
+            Refusal::WrongLayout { .. } if is_primary => {
+                write.on_wrong_layout(from);
+                return cx.on_wrong_layout(from);
+            }
+            Refusal::Recovering(_)
+                if is_primary
+                    && write.prefers_primaries
+                    && cx.is_new_on(write.target.vnode, from) =>
+            {
+                return self.resend_write_later(cx, id, from);
+            }
+            Refusal::HintsFull { .. } => cx.emit(Event::HintRefused),
+            _ => {}
         }
-        if !is_up || is_too_often {
+        write.refused_for = write.refused_for.max(Some(QuorumCause::of(refusal)));
+        self.mark_write_failed(id, from);
+        if needs_hint(refusal) {
+            self.request_hint(cx, id, from);
+        }
+    }
+
+    /// Handles the loss of a node, which may be a primary, fallback or relay of the write.
+    pub(crate) fn on_write_replica_lost(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        node: NodeId,
+    ) {
+        let Some(write) = self.write_state(id) else {
+            return;
+        };
+        let relayed = write.relays.behind(node).collect();
+        if !write.has_acknowledged(node) {
             self.mark_write_failed(id, node);
-            return self.request_hint(cx, id, node);
+            self.request_hint(cx, id, node);
         }
-        let request = ReplicaRequest::Merge(Merge {
-            vnode,
-            changes,
-            durable: write.requirements.durable,
-            hint_for: None,
-            route: Route::default(),
-        });
-        if node == me {
-            return cx.enqueue(Local::Ask(id, request));
-        }
-        if let Some(peer) = cx.peers.get_mut(&node) {
-            peer.stats.asked(now, id, RpcKind::Write);
-        }
-        let header = Header {
-            layout_version: version,
-            timeout_ms: remaining_ms(now, deadline),
-            trace,
-            ..Header::default()
+        self.send_directly(cx, id, relayed);
+    }
+
+    /// Sends a write to one primary after the fan-out: as a retry, past a failed relay, or because
+    /// a new layout has added the node.
+    pub(crate) fn send_write_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
+        let Some((request_cx, write)) = self.write_request_mut(id) else {
+            return;
         };
-        cx.send(node, Message::Replica(id, header, request));
+        if !write.is_written() {
+            return;
+        }
+        let is_exhausted = write.has_exhausted_attempts(node, ATTEMPTS_MAX);
+        write.mark_sent(node);
+        let merge = write.to_merge(Route::default());
+        let mut changes = merge.changes.iter();
+        if changes.any(|change| cx.is_gone_here(merge.vnode, change)) {
+            // The value was deleted meanwhile. A retry or a hint would resurrect it.
+            self.mark_write_failed(id, node);
+        } else if is_exhausted || !cx.is_up(node) {
+            self.mark_write_failed(id, node);
+            self.request_hint(cx, id, node);
+        } else {
+            send_to_primary(cx, id, request_cx, node, merge);
+        }
     }
 
     /// A replica that is being bootstrapped has refused a write. The write has read first, and
     /// contains values that the replica is about to copy. The replica checks them, and then accepts
     /// the same write.
-    pub(crate) fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
+    fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
         if let Some(write) = self.write_state_mut(id) {
             write.on_wrong_layout(node);
             let at = *write.resend_at.get_or_insert(cx.now.after(RESEND_PAUSE));

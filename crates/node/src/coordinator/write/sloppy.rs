@@ -9,25 +9,21 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{
-    Action, Header, Merge, Message, QuorumCause, Refusal, ReplicaRequest, Request, RequestId, Route,
-};
+use quorate_protocol::{Refusal, RequestId};
 use quorate_ring::NodeId;
 
-use crate::api::Event;
-use crate::cluster::buckets::Policy;
 use crate::cluster::fallbacks::choose;
 use crate::cluster::quorum::ReplicaNode;
-use crate::cluster::target::Target;
-use crate::context::{Local, NodeContext, remaining_ms};
-use crate::coordinator::{Coordinator, RequestKind};
+use crate::context::NodeContext;
+use crate::coordinator::write::state::WriteState;
+use crate::coordinator::{Coordinator, RequestContext, Timer};
 
 /// How long an exclusive write waits for a slow primary, although a fallback could take its place.
 pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a fallback should store a hint after a replica has refused a write for this reason. If
 /// the replica was only overloaded, no fallback should, because hints would add even more work.
-fn needs_hint(refusal: &Refusal) -> bool {
+pub(super) fn needs_hint(refusal: &Refusal) -> bool {
     matches!(
         refusal,
         Refusal::DiskFailed(_)
@@ -42,145 +38,80 @@ fn needs_hint(refusal: &Refusal) -> bool {
     )
 }
 
+/// A fallback, and the primary for which it stores a hint.
+#[derive(Clone, Copy)]
+pub(super) struct HintPlacement {
+    pub(super) fallback: ReplicaNode,
+    pub(super) primary: ReplicaNode,
+}
+
+/// The next node of the preference list that can replace `failed`, a primary or an earlier
+/// fallback. `None` if the write is strict, the primary already has a fallback, or none is left.
+pub(super) fn next_fallback(
+    cx: &NodeContext,
+    write: &WriteState,
+    failed: NodeId,
+) -> Option<HintPlacement> {
+    let primary = write.fallbacks.primary_of(failed).unwrap_or(failed);
+    if !write.requirements.sloppy || write.has_fallback_for(primary) {
+        return None;
+    }
+    let primary = *write.primaries().iter().find(|it| it.node == primary)?;
+    let target = &write.target;
+    let fallbacks = target.policy.placement.fallbacks(target.vnode.partition);
+    let is_usable = |node: NodeId| cx.is_up(node) && write.may_be_fallback(node);
+    let fallback = choose(fallbacks, primary, is_usable)?;
+    Some(HintPlacement { fallback, primary })
+}
+
 impl Coordinator {
-    /// Whether a fallback may coordinate a request. It does not change expiry times: if all
-    /// primaries delete the value meanwhile, because the old expiry time has passed, they would
-    /// reject the hint.
-    pub(crate) fn is_sloppy(request: &Request, policy: &Policy) -> bool {
-        if let Request::Write(write) = request
-            && write
-                .keys
-                .iter()
-                .any(|key| matches!(key.action, Action::Expire(_)))
-        {
-            return false;
-        }
-        let options = request.options();
-        options.is_some_and(|options| options.sloppy.unwrap_or(policy.defaults.sloppy))
-            && !policy.is_linearizable()
-    }
-
-    /// A replica did not accept a write. `refusal` is its reason, if it gave one.
-    pub(crate) fn on_write_refused(
+    /// Registers this node as a fallback of a write that it coordinates. Returns the primaries for
+    /// which it stores hints: all unreachable ones, unless its region may no longer store the
+    /// bucket. Its acknowledgement counts for only one of them.
+    pub(super) fn act_as_fallback(
         &mut self,
-        cx: &mut NodeContext,
-        id: RequestId,
-        from: NodeId,
-        refusal: Option<&Refusal>,
-    ) {
-        if let Some(Refusal::HintsFull { .. }) = refusal {
-            cx.emit(Event::HintRefused);
+        cx: &NodeContext,
+        request_cx: &mut RequestContext,
+        write: &mut WriteState,
+    ) -> Vec<NodeId> {
+        let me = ReplicaNode {
+            node: cx.config.me,
+            region: write.target.policy.placement.region(),
+            is_dead: false,
+        };
+        let current = cx.buckets.placement(write.target.vnode.set);
+        let may_store = current.is_none_or(|placement| placement.may_store());
+        let primaries = write.primaries().iter().copied();
+        let unreachable = primaries.filter(|it| may_store && !cx.is_up(it.node));
+        let hint_for = unreachable.clone().map(|it| it.node).collect();
+        let replaced = unreachable.min_by_key(|it| it.region != me.region);
+        write.stores_copy = replaced.is_some();
+        if let Some(primary) = replaced {
+            write.fallbacks.add(me, primary);
+            request_cx.explain(|log| log.add_fallback(&cx.layouts, me.node, primary.node));
+            self.hint_writes += 1;
         }
-        if let Some(write) = self.write_state_mut(id) {
-            write.refused_for = write.refused_for.max(refusal.map(QuorumCause::of));
-        }
-        self.mark_write_failed(id, from);
-        if refusal.is_some_and(needs_hint) {
-            self.request_hint(cx, id, from);
-        }
+        hint_for
     }
 
-    /// Records that a node will not acknowledge a write. If it was a fallback, one hint less is
-    /// outstanding.
-    pub(crate) fn mark_write_failed(&mut self, id: RequestId, node: NodeId) {
+    /// Updates the acknowledgements of a write, and with them the count of outstanding hints.
+    pub(super) fn update_acks(&mut self, id: RequestId, update: impl FnOnce(&mut WriteState)) {
         if let Some(write) = self.write_state_mut(id) {
             let before = write.hints_outstanding();
-            write.mark_failed(node);
+            update(write);
             self.hint_writes -= before - write.hints_outstanding();
         }
     }
 
-    /// Asks the next fallback to store a hint, because the node `failed` has not accepted the
-    /// write. That node is a primary, or a fallback that had taken the place of one.
-    pub(crate) fn request_hint(&mut self, cx: &mut NodeContext, id: RequestId, failed: NodeId) {
-        let now = cx.now;
-        let me = cx.config.me;
-        let (peers, own_disk_works) = (&cx.peers, cx.replica.disk_failure().is_none());
-        let Some(state) = self.requests.get_mut(&id) else {
-            return;
-        };
-        let RequestKind::Write(write) = &mut state.kind else {
-            return;
-        };
-        if !write.requirements.sloppy {
-            return;
-        }
-        let policy = write.target.policy.clone();
-        let partition = write.target.vnode.partition;
-        let primary = write.fallbacks.primary_of(failed).unwrap_or(failed);
-        let replicas = policy.placement.primaries(partition);
-        let Some(replica) = replicas.iter().find(|replica| replica.node == primary) else {
-            return;
-        };
-        if write.has_fallback_for(primary) {
-            return;
-        }
-        let usable = |n: NodeId| {
-            let up = if n == me {
-                own_disk_works
-            } else {
-                peers.get(&n).is_some_and(|p| p.up)
-            };
-            up && write.may_be_fallback(n)
-        };
-        let Some(fallback) = choose(policy.placement.fallbacks(partition), *replica, usable) else {
-            return;
-        };
-        if self.hint_writes >= cx.config.limits.hint_writes_max {
-            cx.emit(Event::HintSkipped);
-            return;
-        }
-        let Some(changes) = write.changes() else {
-            return;
-        };
-        self.hint_writes += 1;
-        write.fallbacks.add(fallback, *replica);
-        let is_awaited = write.requirements.needs_ack_from(primary);
-        let request = ReplicaRequest::Merge(Merge {
-            vnode: write.target.vnode,
-            changes,
-            durable: write.requirements.durable,
-            hint_for: Some(primary),
-            route: Route {
-                may_wait: !is_awaited,
-                quiet: !is_awaited,
-                ..Route::default()
-            },
-        });
-        if let Some(log) = &mut state.request_cx.explain_log {
-            log.add_fallback(&cx.layouts, fallback.node, primary);
-            log.sent_hint(now, fallback.node);
-        }
-        cx.emit(Event::HintRequested);
-        if fallback.node == me {
-            cx.enqueue(Local::Ask(id, request));
-            return;
-        }
-        let header = Header {
-            layout_version: cx.layouts.version(),
-            timeout_ms: remaining_ms(now, state.request_cx.deadline),
-            trace: state.request_cx.trace,
-            ..Header::default()
-        };
-        let message = Message::Replica(id, header, request);
-        cx.send(fallback.node, message);
+    /// Records that a node will not acknowledge a write.
+    pub(super) fn mark_write_failed(&mut self, id: RequestId, node: NodeId) {
+        self.update_acks(id, |write| write.mark_failed(node));
     }
 
-    /// The primaries for which this node stores hints when it coordinates a write as a fallback:
-    /// all that are unreachable. `None` if this node is a primary itself. Empty if its region has
-    /// left the replica set since the request began.
-    pub(crate) fn unreachable_primaries(
-        &self,
-        cx: &NodeContext,
-        target: &Target,
-    ) -> Option<Vec<ReplicaNode>> {
-        let replicas = target.policy.placement.primaries(target.vnode.partition);
-        let is_primary = replicas.iter().any(|replica| replica.node == cx.config.me);
-        let present = || cx.buckets.placement(target.vnode.set);
-        let unreachable = replicas
-            .iter()
-            .filter(|replica| !cx.is_up(replica.node) && present().is_none_or(|p| p.may_store()))
-            .copied();
-        (!is_primary).then(|| unreachable.collect())
+    /// Sets the timer after which an owner-serialized write counts its fallbacks.
+    pub(super) fn set_fallback_timer(&mut self, id: RequestId) {
+        let began = self.requests[&id].request_cx.began;
+        let at = began.after(PRIMARIES_TIME_MAX);
+        self.timers.insert((at, id, Timer::Escalation));
     }
 }

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
-use quorate_protocol::{Answer, KeyChange, LockOutcome, QuorumCause, QuorumTimeout};
+use quorate_protocol::{Answer, KeyChange, LockOutcome, Merge, QuorumCause, QuorumTimeout, Route};
 use quorate_ring::NodeId;
 
+use crate::cluster::buckets::Buckets;
 use crate::cluster::fallbacks::Fallbacks;
-use crate::cluster::quorum::{QuorumFailure, QuorumState, Shortage};
+use crate::cluster::quorum::{QuorumFailure, QuorumState, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::coordinator::requirements::WriteRequirements;
 use crate::coordinator::write::plan::{PlannedKey, WritePlan};
+use crate::coordinator::write::relay::Relays;
 use crate::replica::Written;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -69,10 +71,7 @@ pub(crate) struct WriteState {
     wrong_layout: BTreeSet<NodeId>,
     /// The nodes of `contacted` that send no acknowledgement, because no quorum counts them.
     quiet: BTreeSet<NodeId>,
-    /// The replicas that get the write from a relay, and their relays.
-    relays: SmallMap<NodeId, NodeId>,
-    /// When relays that have not answered are overdue. `None` if the write waits for no relay.
-    pub(crate) relays_due: Option<Time>,
+    pub(crate) relays: Relays,
     /// When to send the write again to the replicas that refused it for now.
     pub(crate) resend_at: Option<Time>,
     /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
@@ -145,25 +144,43 @@ impl WriteState {
             contacted: SmallMap::new(),
             wrong_layout: BTreeSet::new(),
             quiet: BTreeSet::new(),
-            relays: SmallMap::new(),
-            relays_due: None,
+            relays: Relays::default(),
             resend_at: None,
             promoted: BTreeSet::new(),
             left: BTreeSet::new(),
         }
     }
 
-    /// Notes that a replica is asked to store the write.
+    /// The first N nodes of the preference list, in all live layouts.
+    pub(crate) fn primaries(&self) -> &[ReplicaNode] {
+        let placement = &self.target.policy.placement;
+        placement.primaries(self.target.vnode.partition)
+    }
+
+    /// Records that the write is sent to a replica, which will acknowledge it.
     pub(crate) fn mark_sent(&mut self, node: NodeId) {
         *self.contacted.entry(node).or_default() += 1;
         self.wrong_layout.remove(&node);
         self.quiet.remove(&node);
     }
 
-    /// Notes that a replica is asked to store the write, and to answer only if it refuses.
-    pub(crate) fn mark_sent_without_ack(&mut self, node: NodeId) {
+    /// Adds a primary to the fan-out, and returns how its copy is delivered. A copy that counts for
+    /// no quorum is asynchronous, and is acknowledged only if the write is a lag probe.
+    pub(crate) fn add_recipient(&mut self, node: NodeId, is_lag_probe: bool) -> Route {
+        let pass_on = Vec::from_iter(self.relays.behind(node));
+        // The replicas behind a relay acknowledge only if the relay does.
+        let counts = |node: &NodeId| self.requirements.needs_ack_from(*node);
+        let is_awaited = counts(&node) || pass_on.iter().any(counts);
         self.mark_sent(node);
-        self.quiet.insert(node);
+        if !is_awaited {
+            self.quiet.insert(node);
+        }
+        Route {
+            may_wait: !is_awaited,
+            quiet: !is_awaited && !is_lag_probe,
+            pass_on,
+            coordinator: None,
+        }
     }
 
     /// The replicas that were asked for an acknowledgement.
@@ -174,37 +191,17 @@ impl WriteState {
             .collect()
     }
 
-    /// Notes that a replica gets the write from a relay.
-    pub(crate) fn mark_relayed(&mut self, node: NodeId, relay: NodeId) {
-        self.relays.insert(node, relay);
-    }
-
-    /// The relay from which a replica gets the write, if there is one.
-    pub(crate) fn relay_of(&self, node: NodeId) -> Option<NodeId> {
-        self.relays.get(&node).copied()
-    }
-
-    /// The replicas that get the write from this relay.
-    pub(crate) fn relayed_by(&self, relay: NodeId) -> Vec<NodeId> {
-        let relayed = self.relays.iter().filter(|(_, by)| **by == relay);
-        relayed.map(|(node, _)| *node).collect()
-    }
-
-    /// The relays that have not answered, and that must pass the write on to a replica whose
-    /// acknowledgement is needed.
+    /// The relays that have not replied, and behind which a required acknowledgement is pending.
     pub(crate) fn awaited_relays(&self) -> BTreeSet<NodeId> {
-        let relays = self.relays.iter();
-        let awaited = relays.filter(|(node, relay)| {
-            let is_silent = !self.acks.contains_key(relay) && !self.acks.contains_key(node);
-            is_silent && self.requirements.needs_ack_from(**node)
-        });
-        awaited.map(|(_, relay)| *relay).collect()
+        let is_pending = |node: &NodeId| !self.acks.contains_key(node);
+        let is_awaited = |node| is_pending(&node) && self.requirements.needs_ack_from(node);
+        self.relays.serving(is_awaited).filter(is_pending).collect()
     }
 
     /// Notes that no relay passes the write on to this replica any more. Returns whether the
     /// replica may still lack the write.
     pub(crate) fn leave_relay(&mut self, node: NodeId) -> bool {
-        self.relays.remove(&node).is_some() && !self.acks.contains_key(&node)
+        self.relays.remove(node) && !self.acks.contains_key(&node)
     }
 
     /// Whether a replica was asked, and need not be asked again. It must be asked again in two
@@ -284,17 +281,26 @@ impl WriteState {
         self.keys.iter().all(|key| key.applied.is_some())
     }
 
-    /// The changes of all keys, for nodes that are asked later. `None` until the write was made.
-    pub(crate) fn changes(&self) -> Option<Vec<KeyChange>> {
-        let keys = self.keys.iter();
-        let changes = keys.map(|key| {
-            Some(KeyChange {
+    /// The message that replicates the deltas of all keys.
+    ///
+    /// # Panics
+    /// If the local replica has not applied the write yet.
+    pub(crate) fn to_merge(&self, route: Route) -> Merge {
+        let changes = self.keys.iter().map(|key| {
+            let applied = key.applied.as_ref().expect("the write was applied");
+            KeyChange {
                 bucket: key.target.id,
                 key: key.key.clone(),
-                record: key.applied.as_ref()?.delta.clone(),
-            })
+                record: applied.delta.clone(),
+            }
         });
-        changes.collect()
+        Merge {
+            vnode: self.target.vnode,
+            changes: changes.collect(),
+            durable: self.requirements.durable,
+            hint_for: None,
+            route,
+        }
     }
 
     /// Notes that a node has acknowledged the write.
@@ -317,15 +323,18 @@ impl WriteState {
     }
 
     /// Marks the dead replicas as failed, because they are not asked.
-    pub(crate) fn mark_dead_as_failed(&mut self, target: &Target) {
-        let placement = &target.policy.placement;
-        for node in placement.dead(target.vnode.partition) {
-            self.mark_failed(node);
+    pub(crate) fn mark_dead_as_failed(&mut self) {
+        let placement = &self.target.policy.placement;
+        for node in placement.dead(self.target.vnode.partition) {
+            self.acks.entry(node).or_insert(AckState::Failed);
         }
     }
 
-    /// Whether the write has enough acknowledgements for all its quorums.
-    pub(crate) fn quorum_state(&self) -> QuorumState {
+    /// Whether the write has enough acknowledgements for all its quorums. `me` is this node.
+    pub(crate) fn quorum_state(&self, me: NodeId) -> QuorumState {
+        if self.is_local_read && self.has_acknowledged(me) {
+            return QuorumState::Reached;
+        }
         let has = |n: NodeId| self.has_acknowledged(n);
         let failed = |n: NodeId| self.has_failed(n);
         let w = self
@@ -351,6 +360,29 @@ impl WriteState {
             },
         );
         w.and(pw).and(dw)
+    }
+
+    /// Whether the write has fallbacks whose acknowledgements do not count yet.
+    pub(crate) fn defers_fallbacks(&self) -> bool {
+        self.prefers_primaries && self.fallbacks.nodes().next().is_some()
+    }
+
+    /// Whether the response includes the stored values. It cannot if the local copy has failed.
+    pub(crate) fn returns_values(&self, me: NodeId) -> bool {
+        self.requirements.return_body && !self.has_failed(me)
+    }
+
+    /// Whether the response must wait for the local replica. A response with values waits for its
+    /// acknowledgement, or this node could lose a value that the client has seen.
+    pub(crate) fn awaits_local_copy(&self, me: NodeId) -> bool {
+        !self.is_written()
+            || (self.returns_values(me) && self.stores_copy && !self.has_acknowledged(me))
+    }
+
+    /// Whether a bucket of the write was dropped or recreated while the write was in flight.
+    pub(crate) fn is_stale(&self, buckets: &Buckets) -> bool {
+        let mut targets = self.keys.iter().map(|key| &key.target);
+        targets.any(|target| buckets.reject_stale(target.id, target.vnode.set).is_some())
     }
 
     /// What the write still lacks: copies, copies on primaries, or synced copies.

@@ -4,6 +4,8 @@
 //! as `ReadState` do not know the log. Whenever the coordinator tells such a state what happened,
 //! it also tells the log.
 
+mod hooks;
+
 use std::time::Duration;
 
 use quorate_causal::{Digest, Dot, DotSet, Record};
@@ -90,11 +92,6 @@ impl ExplainLog {
             explanation,
             observations: observations.collect(),
         }
-    }
-
-    /// Sets which quorums the request needs, once that is known.
-    pub(crate) fn set_needed(&mut self, needed: Vec<String>) {
-        self.explanation.needed = needed;
     }
 
     /// These replicas were asked for what they have.

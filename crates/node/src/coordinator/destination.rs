@@ -1,0 +1,80 @@
+//! Decides whether this node coordinates a request or forwards it, given its path's ranking of the
+//! replicas.
+
+use quorate_protocol::Refusal;
+use quorate_ring::NodeId;
+
+use crate::context::NodeContext;
+use crate::context::lifecycle::permission_to_coordinate;
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::locality::Locality;
+
+/// The node that coordinates a request.
+pub(crate) enum Destination {
+    /// This node, which is a replica.
+    Local,
+    /// The first of these nodes that accepts the request.
+    Forward(Vec<NodeId>),
+    /// No replica is reachable.
+    NoReplica,
+}
+
+/// Restricts failover and hedging while a request is forwarded. The receiver does not see these
+/// constraints, and classifies the request itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RoutingConstraints {
+    /// If true, the request is not hedged, and does not fail over from an overloaded node.
+    pub(crate) needs_owner: bool,
+    pub(crate) locality: Locality,
+}
+
+impl RoutingConstraints {
+    pub(crate) fn any_replica(locality: Locality) -> Self {
+        RoutingConstraints {
+            needs_owner: false,
+            locality,
+        }
+    }
+
+    pub(crate) fn owner(locality: Locality) -> Self {
+        RoutingConstraints {
+            needs_owner: true,
+            locality,
+        }
+    }
+}
+
+/// Chooses the coordinator. `candidates` returns the reachable replicas, best first.
+///
+/// # Errors
+/// If the request was forwarded here under an outdated layout, or if this node is chosen but may
+/// not coordinate in its current state.
+pub(crate) fn destination(
+    cx: &NodeContext,
+    req: &KeyRequest,
+    locality: Locality,
+    candidates: impl FnOnce() -> Vec<NodeId>,
+) -> Result<Destination, Refusal> {
+    let me = cx.config.me;
+    let local = || {
+        cx.check(permission_to_coordinate(req.target.id))?;
+        Ok(Destination::Local)
+    };
+    if req.header.forwarded {
+        // The sender chose this node. Forwarding again could cause a routing loop.
+        if locality.nodes(cx, &req.target).any(|node| node == me) {
+            return local();
+        }
+        // The sender must choose again. For its own clients, this node is the sender.
+        if req.forwarded_by().is_some() {
+            let version = cx.layouts.version();
+            return Err(Refusal::WrongLayout { version });
+        }
+    }
+    let nodes = candidates();
+    match nodes.first() {
+        Some(first) if *first == me => local(),
+        Some(_) => Ok(Destination::Forward(nodes)),
+        None => Ok(Destination::NoReplica),
+    }
+}

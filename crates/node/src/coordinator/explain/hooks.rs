@@ -1,0 +1,86 @@
+//! The calls through which routing and the write path feed an [`ExplainLog`].
+
+use quorate_causal::Record;
+use quorate_protocol::{Answer, Refusal};
+
+use crate::api::Event;
+use crate::cluster::target::Target;
+use crate::context::NodeContext;
+use crate::coordinator::explain::ExplainLog;
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::write::plan::WritePlan;
+use crate::coordinator::write::state::WriteState;
+use crate::coordinator::{Coordinator, RequestContext};
+use crate::replica::Written;
+
+impl RequestContext {
+    /// Calls `record` if the client requested an explanation.
+    pub(crate) fn explain(&mut self, record: impl FnOnce(&mut ExplainLog)) {
+        if let Some(log) = &mut self.explain_log {
+            record(log);
+        }
+    }
+}
+
+impl Coordinator {
+    /// Calls `begin`, with an [`ExplainLog`] attached if the client requested one. In that case, a
+    /// rejection is sent from here, so that it carries the explanation too.
+    pub(crate) fn with_explain(
+        &mut self,
+        cx: &mut NodeContext,
+        mut req: KeyRequest,
+        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        if !req.request.explains() {
+            return begin(self, cx, req);
+        }
+        let mut log = ExplainLog::of_request(cx, req.request_cx.began, &req.target, &req.request);
+        if let Some(waited) = req.request_cx.disk_wait {
+            log.waited_for_disk(cx.now, cx.config.me, waited);
+        }
+        req.request_cx.explain_log = Some(Box::new(log));
+        let request_cx = req.request_cx.clone();
+        if let Err(refusal) = begin(self, cx, req) {
+            if matches!(refusal, Refusal::Unavailable { .. }) {
+                cx.emit(Event::Unavailable);
+            }
+            self.send_answer(cx, request_cx, Answer::Refused(refusal));
+        }
+        Ok(())
+    }
+}
+
+impl ExplainLog {
+    /// Records the quorums of a write, including the read quorums if it reads first.
+    pub(crate) fn planned(&mut self, plan: &WritePlan, has_reads: bool) {
+        let requirements = QuorumRequirements::new(plan.target(), &plan.options, None);
+        self.explanation.needed = requirements.describe(has_reads, true);
+    }
+
+    /// Records the local replica's result for the first key of a write.
+    pub(crate) fn applied_locally(&mut self, cx: &NodeContext, target: &Target, result: &Written) {
+        if let Ok(delta) = Record::decode(&result.delta) {
+            self.sent(cx.now, cx.config.me, &delta);
+            if target.policy.values.has_siblings {
+                self.put_siblings(&result.record, &delta);
+            }
+        }
+    }
+
+    /// Records how the first key of a write was just sent to each of the other primaries.
+    pub(crate) fn fanned_out(&mut self, cx: &NodeContext, write: &WriteState) {
+        let applied = write.keys[0].applied.as_ref();
+        let Some(delta) = applied.and_then(|it| Record::decode(&it.delta).ok()) else {
+            return;
+        };
+        let primaries = write.primaries().iter().map(|it| it.node);
+        for node in primaries.filter(|node| *node != cx.config.me) {
+            match write.relays.relay_of(node) {
+                Some(relay) => self.sent_through(cx.now, node, relay, &delta),
+                None if cx.is_up(node) => self.sent(cx.now, node, &delta),
+                None => self.unreachable(cx.now, node),
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The consensus path, for all gets and writes in linearizable buckets.
+//!
+//! Requests go to the vnode's owner, which is also its Multi-Paxos proposer
+//! (`coordinator::consensus`). Ownership only avoids duelling proposers; safety comes from Paxos.
+//! Fallbacks never take part.
+
+use quorate_protocol::{Refusal, Request};
+use quorate_ring::NodeId;
+
+use crate::cluster::target::Target;
+use crate::context::NodeContext;
+use crate::coordinator::Coordinator;
+use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::locality::Locality;
+use crate::coordinator::ownership::ownership_of;
+use crate::coordinator::paths::owner;
+use crate::coordinator::paths::owner::OwnerCriteria;
+use crate::coordinator::prefetch::wait_for_records;
+use crate::coordinator::requirements::QuorumRequirements;
+
+impl Coordinator {
+    /// Forwards, queues or proposes a request in a linearizable bucket.
+    pub(crate) fn route_to_proposer(
+        &mut self,
+        cx: &mut NodeContext,
+        mut req: KeyRequest,
+    ) -> Result<(), Refusal> {
+        req.target.origin = owner::origin(&req);
+        let locality = owner::locality(cx, &req);
+        let ranked = || candidates(cx, &req.target, locality);
+        match destination(cx, &req, locality, ranked)? {
+            Destination::Local => self.coordinate_as_proposer(cx, req),
+            Destination::Forward(nodes) => {
+                self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
+            }
+            Destination::NoReplica => Err(cx.no_replica_in_reach(locality.nodes(cx, &req.target))),
+        }
+    }
+
+    fn coordinate_as_proposer(
+        &mut self,
+        cx: &mut NodeContext,
+        req: KeyRequest,
+    ) -> Result<(), Refusal> {
+        cx.check_may_propose(req.target.vnode)?;
+        // For its own clients, this node has already tried the better replicas.
+        if req.forwarded_by().is_some() {
+            cx.check_room_to_own(req.target.vnode)?;
+        }
+        if let Some(wait) = wait_for_records(cx, &req) {
+            return self.park(cx, req, wait);
+        }
+        let ownership = Some(ownership_of(&req.target));
+        self.run_serialized(cx, req, ownership, |this, cx, req| {
+            this.with_explain(cx, req, Self::begin_consensus)
+        })
+    }
+}
+
+/// The read-before-write rule, which also applies to gets: read from a quorum until the proposer's
+/// replica has caught up in its term (rule L5), or if the client requires more than a majority.
+pub(crate) fn needs_quorum_read(request: &Request, target: &Target, is_caught_up: bool) -> bool {
+    let options = request.options().copied().unwrap_or_default();
+    !is_caught_up || QuorumRequirements::new(target, &options, None).exceeds_read_majority()
+}
+
+/// The reachable replicas that can be the proposer, best first.
+pub(super) fn candidates(cx: &NodeContext, target: &Target, locality: Locality) -> Vec<NodeId> {
+    let may_propose = cx.check_may_propose(target.vnode).is_ok();
+    let criteria = OwnerCriteria {
+        is_self_eligible: may_propose && owner::is_eligible(cx, target),
+        // A Paxos majority may span regions.
+        needs_regional_quorum: false,
+    };
+    criteria.rank(cx, target, locality)
+}

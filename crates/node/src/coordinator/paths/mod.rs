@@ -1,0 +1,86 @@
+//! Request classification. Every get and write takes one of three paths:
+//!
+//! | path | coordinator | reads before a write |
+//! |---|---|---|
+//! | [`quorum`] | any replica, or a fallback | if the write depends on the stored value |
+//! | [`owner`] | the vnode's owner | the same, but an up-to-date owner can often use its own copy |
+//! | [`consensus`] | the owner, as Paxos proposer | until its replica has caught up |
+//!
+//! Each module has the routing and the read-before-write rule of its path. They share quorum reads
+//! (`read::get`), write planning (`write::plan`) and replication (`write::put`).
+
+pub(crate) mod consensus;
+pub(crate) mod owner;
+pub(crate) mod quorum;
+
+use quorate_crdt::Operation;
+use quorate_protocol::{Condition, Request, Write};
+use quorate_ring::NodeId;
+
+use crate::cluster::buckets::Policy;
+use crate::context::NodeContext;
+use crate::coordinator::destination::RoutingConstraints;
+use crate::coordinator::operations::{DecodedOperations, operations_of};
+
+/// How a request is ordered relative to concurrent requests for the same key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RequestClass {
+    /// Not at all, as in Dynamo. Concurrent writes merge.
+    Quorum,
+    /// By one replica, as long as the replicas can reach each other.
+    OwnerSerialized,
+    /// By Multi-Paxos.
+    Consensus,
+}
+
+/// Classifies a get or write under the current policy of its bucket.
+///
+/// Every node calls this itself, and again after each wait, because the bucket may have been
+/// recreated with another kind or consistency. Never send or store the result.
+pub(crate) fn classify(
+    request: &Request,
+    operations: &DecodedOperations,
+    policy: &Policy,
+) -> RequestClass {
+    match request {
+        _ if policy.is_linearizable() => RequestClass::Consensus,
+        Request::Write(write) if is_exclusive(write, operations, policy) => {
+            RequestClass::OwnerSerialized
+        }
+        // The read of a read-modify-write goes to the node that will coordinate the write.
+        Request::Get(get) if get.options.before_write => RequestClass::OwnerSerialized,
+        _ => RequestClass::Quorum,
+    }
+}
+
+/// Whether a write must exclude concurrent ones: a conditional write (except `If-Match: *`), a
+/// bounded increment, or any write to a Redis bucket.
+fn is_exclusive(write: &Write, operations: &DecodedOperations, policy: &Policy) -> bool {
+    let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
+    policy.values.is_exclusive
+        || conditions.any(|condition| *condition != Condition::Present)
+        || operations.iter().flatten().any(Operation::is_exclusive)
+}
+
+/// The nodes to which a forwarded request can fail over, best first, within the constraints under
+/// which it was forwarded.
+pub(crate) fn failover_candidates(
+    cx: &NodeContext,
+    request: &Request,
+    constraints: RoutingConstraints,
+) -> Vec<NodeId> {
+    let Some((bucket, key)) = request.target() else {
+        return Vec::new();
+    };
+    let (target, locality) = (cx.target(bucket, key), constraints.locality);
+    if !constraints.needs_owner {
+        return quorum::candidates(cx, request, &target, locality);
+    }
+    let operations = operations_of(request).expect("they were decoded before forwarding");
+    match classify(request, &operations, &target.policy) {
+        RequestClass::Consensus => consensus::candidates(cx, &target, locality),
+        RequestClass::OwnerSerialized | RequestClass::Quorum => {
+            owner::candidates(cx, &target, locality)
+        }
+    }
+}

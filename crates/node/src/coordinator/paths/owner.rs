@@ -1,0 +1,261 @@
+//! The owner-serialized path, for conditional writes, bounded increments and Redis writes.
+//!
+//! Only the replica that applies a write can check and write atomically, so all nodes route these
+//! *exclusive* writes to the first healthy replica of the preference list. It acquires the vnode's
+//! ownership (`ownership`, rule R19), and then runs an ordinary quorum write. Conflicting writes
+//! can both succeed only if their coordinators cannot reach each other.
+
+use quorate_crdt::Operation;
+use quorate_protocol::{Action, Condition, KeyWrite, OwnershipId, Refusal, Request};
+use quorate_ring::NodeId;
+
+use crate::cluster::clocks::ClockState;
+use crate::cluster::target::{Origin, Target};
+use crate::context::NodeContext;
+use crate::context::lifecycle::permission_to_coordinate;
+use crate::coordinator::Coordinator;
+use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::locality::{Locality, remote_origin};
+use crate::coordinator::ownership::ownership_of;
+use crate::coordinator::paths::quorum;
+use crate::coordinator::prefetch::wait_for_write;
+use crate::coordinator::reservations::ReservationDecision;
+use crate::coordinator::waiting::Stage;
+use crate::coordinator::write::plan::ReadBeforeWrite;
+use crate::permissions::Permission;
+use crate::replica::write::change::KeyPlan;
+
+impl Coordinator {
+    /// Forwards, queues or coordinates an owner-serialized request.
+    pub(crate) fn route_to_owner(
+        &mut self,
+        cx: &mut NodeContext,
+        mut req: KeyRequest,
+    ) -> Result<(), Refusal> {
+        req.target.origin = origin(&req);
+        let locality = locality(cx, &req);
+        let ranked = || candidates(cx, &req.target, locality);
+        match destination(cx, &req, locality, ranked)? {
+            Destination::Local => self.coordinate_as_owner(cx, req),
+            Destination::Forward(nodes) => {
+                self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
+            }
+            Destination::NoReplica => {
+                // Right after a start, the owner may be up but not connected yet.
+                let replicas = || locality.nodes(cx, &req.target);
+                if replicas().any(|node| cx.may_connect_soon(node)) {
+                    return Err(cx.no_replica_in_reach(replicas()));
+                }
+                self.coordinate_as_fallback(cx, req, locality, read_before_write)
+            }
+        }
+    }
+
+    fn coordinate_as_owner(
+        &mut self,
+        cx: &mut NodeContext,
+        mut req: KeyRequest,
+    ) -> Result<(), Refusal> {
+        if let Some(wait) = wait_for_write(cx, &req) {
+            return self.park(cx, req, wait);
+        }
+        if !req.target.policy.local_conditions {
+            req.target.homes = Some(cx.other_homes(&req.target));
+        }
+        // The read of a read-modify-write needs no ownership, because its write is conditional.
+        let ownership = req.request.is_write().then(|| ownership_of(&req.target));
+        self.run_serialized(cx, req, ownership, |this, cx, req| {
+            this.coordinate(cx, req, read_before_write)
+        })
+    }
+
+    /// Calls `begin` if this node holds `ownership` and no other client has reserved the key.
+    /// Otherwise queues the request, which is classified again when it resumes.
+    pub(super) fn run_serialized(
+        &mut self,
+        cx: &mut NodeContext,
+        mut req: KeyRequest,
+        ownership: Option<OwnershipId>,
+        begin: impl FnOnce(&mut Self, &mut NodeContext, KeyRequest) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        if let Some(ownership) = ownership
+            && req.passed != Stage::Ownership(ownership)
+            && !self.ownerships.is_held_uncontended(ownership)
+        {
+            check_may_own(cx, &req)?;
+            let stage = Stage::Ownership(ownership);
+            self.wait(cx, req.request_cx, req.header, req.request, stage);
+            return Ok(());
+        }
+        let decision = self.reserve(cx, &req.target, &req.request, req.request_cx.deadline);
+        if decision == ReservationDecision::Blocked {
+            self.wait_for_reservation(cx, req);
+            return Ok(());
+        }
+        req.request_cx.ownership = ownership;
+        let result = begin(self, cx, req);
+        if let ReservationDecision::Releases(reservation) = decision {
+            self.end_reservation(cx, reservation);
+        }
+        result
+    }
+}
+
+/// The read-before-write rule: that of the quorum path, except in two cases in which the owner can
+/// rely on its own copy.
+fn read_before_write(cx: &NodeContext, target: &Target, key: &KeyPlan) -> ReadBeforeWrite {
+    let kind = target.policy.values;
+    match key.condition {
+        _ if key.write.needs_read() => ReadBeforeWrite::Required,
+        None | Some(Condition::Unchanged) if kind.runs_commands(&key.write.action) => {
+            read_before_commands(cx, target, key)
+        }
+        Some(Condition::Unchanged) if kind.has_siblings => read_before_compare_and_set(cx, target),
+        _ => quorum::read_before_write(cx, target, key),
+    }
+}
+
+/// Redis commands run on the owner's copy, unless it is missing or may be stale.
+fn read_before_commands(cx: &NodeContext, target: &Target, key: &KeyPlan) -> ReadBeforeWrite {
+    // Read-only commands are not replicated, so nothing else would notice a second owner.
+    let may_be_stale = cx.may_lack_exclusive_writes(target)
+        || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
+    if !is_blind(key) && (may_be_stale || !has_complete_copy(cx, target)) {
+        ReadBeforeWrite::Required
+    } else if may_be_stale {
+        // Without a read, a blind write can lose to an earlier one that this node has missed.
+        ReadBeforeWrite::BestEffort
+    } else {
+        ReadBeforeWrite::Skip
+    }
+}
+
+/// In a bucket with siblings, a stale comparison loses no data: a value that the owner has missed
+/// survives as a sibling.
+fn read_before_compare_and_set(cx: &NodeContext, target: &Target) -> ReadBeforeWrite {
+    if target.is_away_from_home() || !has_complete_copy(cx, target) {
+        ReadBeforeWrite::Required
+    } else if cx.may_lack_exclusive_writes(target) {
+        ReadBeforeWrite::BestEffort
+    } else {
+        ReadBeforeWrite::Skip
+    }
+}
+
+/// Whether the commands of a write have the same effect whatever the key holds.
+fn is_blind(key: &KeyPlan) -> bool {
+    let quorate_crdt::Action::Change(change) = &key.write.action else {
+        return false;
+    };
+    key.condition.is_none() && change.operations.iter().all(Operation::is_blind)
+}
+
+fn has_complete_copy(cx: &NodeContext, target: &Target) -> bool {
+    cx.is_replica(target.vnode) && cx.replica.may(Permission::ServeQuorumReads, target.vnode)
+}
+
+fn has_unreachable_replica_in_region(cx: &NodeContext, target: &Target) -> bool {
+    let placement = &target.policy.placement;
+    let mut replicas = placement.readers(target.vnode.partition).iter();
+    replicas.any(|replica| {
+        let is_reachable = replica.node == cx.config.me || cx.is_up(replica.node);
+        replica.region == placement.region() && !is_reachable
+    })
+}
+
+/// With `local_conditions`, each region has its own owner. Otherwise one owner serves all regions.
+pub(super) fn locality(cx: &NodeContext, req: &KeyRequest) -> Locality {
+    if req.target.policy.local_conditions {
+        Locality::of(cx, req, |_, _| true).max(Locality::PreferLocal)
+    } else {
+        Locality::Any
+    }
+}
+
+/// A conditional write uses the local quorum of its owner. A Redis write also needs that of its
+/// origin, because its client expects to read it afterwards.
+pub(super) fn origin(req: &KeyRequest) -> Option<Origin> {
+    let origin = remote_origin(req).filter(|_| req.target.policy.values.is_exclusive)?;
+    Some(Origin {
+        needs_owner_quorum: true,
+        ..origin
+    })
+}
+
+/// The reachable replicas that can be the owner, best first.
+pub(super) fn candidates(cx: &NodeContext, target: &Target, locality: Locality) -> Vec<NodeId> {
+    let criteria = OwnerCriteria {
+        is_self_eligible: is_eligible(cx, target),
+        needs_regional_quorum: true,
+    };
+    criteria.rank(cx, target, locality)
+}
+
+/// Whether this node can serve as the owner. A slow disk does not disqualify it: that rejects only
+/// some writes, so the ownership would flap.
+pub(super) fn is_eligible(cx: &NodeContext, target: &Target) -> bool {
+    cx.may(permission_to_coordinate(target.id))
+        && cx.replica.is_complete(target.vnode)
+        && (!target.policy.values.needs_clock_to_own() || cx.clock_state() == ClockState::Right)
+}
+
+/// The path-specific inputs to the choice of an owner.
+pub(super) struct OwnerCriteria {
+    /// If false, this node ranks itself behind the other replicas of equal health.
+    pub(super) is_self_eligible: bool,
+    /// Whether to avoid regions in which degraded replicas leave no working majority.
+    pub(super) needs_regional_quorum: bool,
+}
+
+impl OwnerCriteria {
+    /// The reachable replicas in preference list order, so that all nodes choose the same owner.
+    /// Stopping and degraded nodes come last.
+    pub(super) fn rank(
+        &self,
+        cx: &NodeContext,
+        target: &Target,
+        locality: Locality,
+    ) -> Vec<NodeId> {
+        let me = cx.config.me;
+        let all = &Vec::from_iter(locality.replicas(cx, target).copied());
+        let degraded = Vec::from_iter(all.iter().filter(|it| cx.is_degraded(it.node, all)));
+        let lacks_regional_quorum = |node: NodeId| {
+            degraded.iter().any(|it| {
+                it.region == target.policy.placement.region_of(node)
+                    && !cx.has_working_majority(it.region, all)
+            })
+        };
+        let nodes = all.iter().map(|replica| replica.node);
+        let mut nodes = Vec::from_iter(nodes.filter(|node| *node == me || cx.is_up(*node)));
+        nodes.sort_by_key(|&node| {
+            (
+                cx.is_stopping(node),
+                self.needs_regional_quorum && lacks_regional_quorum(node),
+                degraded.iter().any(|it| it.node == node),
+                node == me && !self.is_self_eligible,
+            )
+        });
+        nodes
+    }
+}
+
+/// Rejects a request that this node would reject as the owner, before it moves the ownership.
+fn check_may_own(cx: &NodeContext, req: &KeyRequest) -> Result<(), Refusal> {
+    if cx.replica.is_full() && may_add_data(req) {
+        cx.replica.check_room_in(req.target.id)?;
+    }
+    if req.target.policy.values.needs_clock_to_own() {
+        cx.check_clock()?;
+    }
+    Ok(())
+}
+
+/// Whether a request needs disk space, or precedes a write that may need it.
+fn may_add_data(req: &KeyRequest) -> bool {
+    if let Request::Get(get) = &req.request {
+        return get.options.before_write;
+    }
+    let is_put = |key: &KeyWrite| matches!(key.action, Action::Put(_));
+    req.writes().iter().any(is_put) || req.operations.iter().flatten().any(Operation::adds)
+}

@@ -1,0 +1,179 @@
+//! The quorum path, as in Dynamo: any replica coordinates, or a fallback if none is reachable.
+
+use quorate_crdt::Operation;
+use quorate_protocol::{Action, KeyWrite, Refusal, Request};
+use quorate_ring::NodeId;
+
+use crate::api::Event;
+use crate::cluster::latency::RpcKind;
+use crate::cluster::target::Target;
+use crate::context::NodeContext;
+use crate::context::lifecycle::permission_to_coordinate;
+use crate::coordinator::Coordinator;
+use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::locality::{Locality, remote_origin};
+use crate::coordinator::operations::purpose_of;
+use crate::coordinator::prefetch::wait_for_write;
+use crate::coordinator::requirements::QuorumRequirements;
+use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
+use crate::permissions::Permission;
+use crate::replica::write::change::KeyPlan;
+
+impl Coordinator {
+    /// Forwards, parks or coordinates a quorum request.
+    pub(crate) fn route_quorum(
+        &mut self,
+        cx: &mut NodeContext,
+        mut req: KeyRequest,
+    ) -> Result<(), Refusal> {
+        req.target.origin = remote_origin(&req);
+        let locality = Locality::of(cx, &req, may_need_read_quorum);
+        let ranked = || candidates(cx, &req.request, &req.target, locality);
+        match destination(cx, &req, locality, ranked)? {
+            Destination::Local => match wait_for_write(cx, &req) {
+                Some(wait) => self.park(cx, req, wait),
+                None => self.coordinate(cx, req, read_before_write),
+            },
+            Destination::Forward(nodes) => {
+                self.forward(cx, req, RoutingConstraints::any_replica(locality), nodes)
+            }
+            Destination::NoReplica => {
+                self.coordinate_as_fallback(cx, req, locality, read_before_write)
+            }
+        }
+    }
+
+    /// Starts the quorum read or write of a request on this node.
+    pub(super) fn coordinate(
+        &mut self,
+        cx: &mut NodeContext,
+        req: KeyRequest,
+        read_rule: ReadRule,
+    ) -> Result<(), Refusal> {
+        self.with_explain(cx, req, |this, cx, req| match req.request {
+            Request::Get(get) => {
+                let quorums =
+                    QuorumRequirements::new(&req.target, &get.options, req.session.as_ref());
+                let requirements = quorums.read()?;
+                let purpose = purpose_of(&get, &req.target)?;
+                this.read(cx, req.request_cx, req.target, requirements, purpose)
+                    .map(drop)
+            }
+            Request::Write(write) => {
+                let plan = WritePlan::new(cx, req.target, req.session, write, req.operations)?;
+                this.begin_write(cx, req.request_cx, plan, read_rule)
+            }
+            other => unreachable!("{} is not about a key", other.name()),
+        })
+    }
+
+    /// Coordinates a sloppy request although no replica is reachable. Rejects a strict one.
+    pub(super) fn coordinate_as_fallback(
+        &mut self,
+        cx: &mut NodeContext,
+        req: KeyRequest,
+        locality: Locality,
+        read_rule: ReadRule,
+    ) -> Result<(), Refusal> {
+        let may_coordinate = allows_fallback_coordinator(&req)
+            && req.target.policy.placement.may_store()
+            && cx.may(Permission::CoordinateAsFallback);
+        if !may_coordinate {
+            return Err(cx.no_replica_in_reach(locality.nodes(cx, &req.target)));
+        }
+        cx.check(permission_to_coordinate(req.target.id))?;
+        if let Some(wait) = wait_for_write(cx, &req) {
+            return self.park(cx, req, wait);
+        }
+        cx.emit(Event::FallbackCoordinated);
+        self.coordinate(cx, req, read_rule)
+    }
+}
+
+/// The read-before-write rule: read if the write depends on the stored value.
+///
+/// A put without a context replaces the siblings that its coordinator has (rule R17), so a stale
+/// coordinator tries to catch up first.
+pub(super) fn read_before_write(
+    cx: &NodeContext,
+    target: &Target,
+    key: &KeyPlan,
+) -> ReadBeforeWrite {
+    if key.condition.is_some() || key.write.needs_read() {
+        ReadBeforeWrite::Required
+    } else if overwrites_siblings(target, key) && cx.may_be_behind(target.vnode) {
+        ReadBeforeWrite::BestEffort
+    } else {
+        ReadBeforeWrite::Skip
+    }
+}
+
+fn overwrites_siblings(target: &Target, key: &KeyPlan) -> bool {
+    matches!(key.write.action, quorate_crdt::Action::Put(_))
+        && key.write.context.is_none()
+        && target.policy.values.has_siblings
+}
+
+/// Estimates [`read_before_write`] for routing, which runs before the write is planned.
+fn may_need_read_quorum(key: &KeyWrite, operations: &[Operation]) -> bool {
+    let has_context = key.context.is_some();
+    key.condition.is_some()
+        || match &key.action {
+            Action::Put(_) => false,
+            Action::Delete => !has_context,
+            Action::Change(_) => operations.iter().any(|one| one.needs_read(has_context)),
+            Action::Expire(_) | Action::Lock(_) => true,
+        }
+}
+
+/// A fallback never changes a TTL: if the old one expired meanwhile, all primaries would delete the
+/// value and reject the hint.
+fn allows_fallback_coordinator(req: &KeyRequest) -> bool {
+    let changes_ttl = |key: &KeyWrite| matches!(key.action, Action::Expire(_));
+    let default = req.target.policy.defaults.sloppy;
+    req.options().sloppy.unwrap_or(default) && !req.writes().iter().any(changes_ttl)
+}
+
+/// The reachable replicas that can coordinate a request, best first. Normally that is this node if
+/// it is a replica, and otherwise the replica with the lowest latency.
+pub(super) fn candidates(
+    cx: &NodeContext,
+    request: &Request,
+    target: &Target,
+    locality: Locality,
+) -> Vec<NodeId> {
+    let me = cx.config.me;
+    let replicas = locality.nodes(cx, target);
+    let is_replica = replicas.clone().any(|node| node == me);
+    if is_replica
+        && can_serve_locally(cx, request, target)
+        && !replicas.clone().any(|node| is_healthier(cx, request, node))
+    {
+        return vec![me];
+    }
+    let kind = if request.is_write() {
+        RpcKind::ForwardedWrite
+    } else {
+        RpcKind::ForwardedRead
+    };
+    let ranked = cx.ranked_nodes(replicas, kind).into_iter();
+    let mut nodes = Vec::from_iter(ranked.map(|(_, node)| node));
+    nodes.extend(is_replica.then_some(me));
+    nodes
+}
+
+/// Whether this node has a synchronized bucket table, disk capacity for a write, and a complete
+/// vnode if the response includes the stored value.
+fn can_serve_locally(cx: &NodeContext, request: &Request, target: &Target) -> bool {
+    let returns_body = request.options().is_some_and(|options| options.return_body);
+    cx.may(permission_to_coordinate(target.id))
+        && (!request.is_write() || cx.replica.check_room_in(target.id).is_ok())
+        && (!returns_body || cx.replica.may(Permission::ServeQuorumReads, target.vnode))
+}
+
+/// Whether `node` is healthy while this node is not, or while this node's disk lags behind it.
+fn is_healthier(cx: &NodeContext, request: &Request, node: NodeId) -> bool {
+    let lags = request.is_write() && cx.lags_behind(node);
+    (lags || cx.health.avoids(cx.config.me)) && cx.is_up(node) && !cx.health.avoids(node)
+}

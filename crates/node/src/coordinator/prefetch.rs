@@ -1,0 +1,121 @@
+//! Parks a request until its rows are cached, so that a slow disk does not block the event loop.
+
+use std::time::Duration;
+
+use quorate_protocol::{Answer, Refusal, Request, RequestId};
+use quorate_storage::Row;
+
+use crate::api::Event;
+use crate::context::parked::{Wait, Work};
+use crate::context::{NodeContext, ReplyTo};
+use crate::coordinator::Coordinator;
+use crate::coordinator::key_request::KeyRequest;
+use crate::coordinator::operations::tries_header;
+use crate::coordinator::waiting::Stage;
+use crate::replica::rows::prefetch::hint_rows;
+use crate::replica::rows::{KeyRef, leaves};
+
+/// What a write must wait for before the local replica applies it. `None` if it can proceed, and
+/// for a get, whose replicas prefetch for themselves. An overwrite may need only a record's header.
+pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<Wait> {
+    if !req.request.is_write() || is_prefetched(req) {
+        return None;
+    }
+    let target = &req.target;
+    let header_only = || match (req.writes(), &req.operations[..]) {
+        ([key], [operations]) if cx.is_replica(target.vnode) => {
+            let at = KeyRef::new(target.vnode, target.id, key.key.as_bytes());
+            tries_header(cx, key, operations).then(|| leaves::shortcut(at))
+        }
+        _ => None,
+    };
+    cx.wait_for_rows(req.writes().len(), header_only, || rows(cx, req))
+}
+
+/// What a get or write must wait for before this node loads its whole records.
+pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<Wait> {
+    if is_prefetched(req) {
+        return None;
+    }
+    let key_count = req.writes().len().max(1);
+    cx.wait_for_rows(key_count, || None, || rows(cx, req))
+}
+
+fn is_prefetched(req: &KeyRequest) -> bool {
+    !matches!(req.passed, Stage::Validation | Stage::Forwarding)
+}
+
+/// The rows of a request's keys: records on a replica, and hints on a fallback.
+fn rows(cx: &NodeContext, req: &KeyRequest) -> Vec<Row> {
+    let target = &req.target;
+    let Request::Write(write) = &req.request else {
+        let key = (target.id, target.key.as_bytes());
+        return cx.replica.rows_of(target.vnode, [key]);
+    };
+    let keys = write.keys.iter();
+    let keys = keys.map(|key| (cx.buckets.resolve(&key.bucket).0, key.key.as_bytes()));
+    if cx.is_replica(target.vnode) {
+        return cx.replica.rows_of(target.vnode, keys);
+    }
+    let mut targets = cx.replica.hint_targets();
+    targets.extend(cx.primaries(target.vnode));
+    hint_rows(&targets, target.vnode, keys)
+}
+
+impl Coordinator {
+    /// Parks a request until `wait` is over.
+    pub(crate) fn park(
+        &mut self,
+        cx: &mut NodeContext,
+        req: KeyRequest,
+        wait: Wait,
+    ) -> Result<(), Refusal> {
+        cx.check_room_to_park()
+            .inspect_err(|_| cx.emit(Event::ParkedRefused))?;
+        let (bytes, deadline) = (req.request.bytes(), req.request_cx.deadline);
+        let id = self.wait(cx, req.request_cx, req.header, req.request, Stage::Prefetch);
+        cx.park(Work::Write(id), wait, bytes, deadline);
+        Ok(())
+    }
+
+    /// Passes the parked writes on to other replicas, because the disk hangs. If another node has
+    /// forwarded a write, that node chooses the next coordinator.
+    pub(crate) fn reroute_parked_writes(&mut self, cx: &mut NodeContext) {
+        for id in cx.parked.take_writes() {
+            match self
+                .requests
+                .get(&id)
+                .map(|state| state.request_cx.reply_to)
+            {
+                Some(ReplyTo::Node(..)) => {
+                    let refusal = Refusal::ReadFailed("reads of the disk hang".to_owned());
+                    self.finish(cx, id, Answer::Refused(refusal));
+                }
+                _ => {
+                    // The prefetch has not ended. The write waits again if it must stay here.
+                    if let Some(write) = self.waiting_mut(id) {
+                        write.stage = Stage::Validation;
+                    }
+                    self.resume(cx, id);
+                }
+            }
+        }
+    }
+
+    /// A request has waited this long for this node's disk.
+    pub(crate) fn note_disk_wait(&mut self, cx: &NodeContext, id: RequestId, waited: Duration) {
+        if let Some(state) = self.requests.get_mut(&id) {
+            state.request_cx.disk_wait = Some(waited);
+            if let Some(log) = &mut state.request_cx.explain_log {
+                log.waited_for_disk(cx.now, cx.config.me, waited);
+            }
+        }
+    }
+
+    /// Whether a request was parked, or belongs to a write that was.
+    pub(crate) fn has_waited_for_disk(&self, id: RequestId) -> bool {
+        self.requests
+            .get(&id)
+            .is_some_and(|state| state.request_cx.disk_wait.is_some())
+    }
+}

@@ -1,0 +1,54 @@
+//! Pre-flight checks. They run before anything is stored or sent, so a write that fails them is
+//! known not to be applied.
+
+use quorate_protocol::Refusal;
+
+use crate::cluster::target::Target;
+use crate::context::NodeContext;
+use crate::coordinator::requirements::WriteRequirements;
+use crate::coordinator::write::plan::{PlannedKey, WritePlan};
+
+/// Rejects a write whose bucket was dropped or recreated after it was planned.
+pub(crate) fn check_generation(cx: &NodeContext, plan: &WritePlan) -> Result<(), Refusal> {
+    let mut targets = plan.keys.iter().map(|key| &key.target);
+    let stale = targets.find_map(|target| cx.buckets.reject_stale(target.id, target.vnode.set));
+    stale.map_or(Ok(()), Err)
+}
+
+/// Rejects a write whose quorums the reachable nodes cannot meet.
+pub(crate) fn check_writable(
+    cx: &NodeContext,
+    target: &Target,
+    requirements: &WriteRequirements,
+) -> Result<(), Refusal> {
+    cx.check_reachable(&requirements.pw)?;
+    for needed in [&requirements.w, &requirements.dw] {
+        if requirements.sloppy {
+            cx.check_reachable_sloppy(target, needed)?;
+        } else {
+            cx.check_reachable(needed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a write if replicas lack disk space, or if it stores a time and the clock is skewed.
+pub(crate) fn check_room_and_clock(
+    cx: &NodeContext,
+    write_plan: &WritePlan,
+    requirements: &WriteRequirements,
+) -> Result<(), Refusal> {
+    for PlannedKey { target, plan, .. } in &write_plan.keys {
+        if plan.write.adds() {
+            cx.replica.check_room_in(target.id)?;
+            cx.check_room_of_others(target, &requirements.pw, false)?;
+            cx.check_room_of_others(target, &requirements.w, requirements.sloppy)?;
+            cx.check_room_of_others(target, &requirements.dw, requirements.sloppy)?;
+        }
+        // Check the wall clock here too, because it may have jumped while a quorum was read.
+        if plan.rules.properties().stores_time(&plan.write) {
+            cx.check_clock()?;
+        }
+    }
+    Ok(())
+}

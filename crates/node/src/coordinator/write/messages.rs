@@ -1,0 +1,62 @@
+//! The `Merge` messages that carry a write to its primaries and fallbacks.
+
+use quorate_protocol::{Header, Merge, Message, ReplicaRequest, RequestId, Route};
+use quorate_ring::NodeId;
+
+use crate::cluster::latency::RpcKind;
+use crate::context::{Local, NodeContext};
+use crate::coordinator::RequestContext;
+use crate::coordinator::write::sloppy::HintPlacement;
+use crate::coordinator::write::state::WriteState;
+
+/// Sends a write to a primary.
+pub(super) fn send_to_primary(
+    cx: &mut NodeContext,
+    id: RequestId,
+    request_cx: &RequestContext,
+    node: NodeId,
+    merge: Merge,
+) {
+    let mut header = request_cx.replica_header(cx);
+    if merge.route.may_wait {
+        // An asynchronous copy has no deadline, and saves the bytes of an unsampled trace.
+        header.timeout_ms = 0;
+        header.trace = header.trace.filter(|trace| trace.is_sampled());
+    } else {
+        cx.note_asked(node, id, RpcKind::Write);
+    }
+    send(cx, id, node, header, merge);
+}
+
+/// Sends a write to a fallback, which stores it as a hint.
+pub(super) fn send_hint(
+    cx: &mut NodeContext,
+    id: RequestId,
+    request_cx: &mut RequestContext,
+    write: &WriteState,
+    hint: HintPlacement,
+) {
+    let (fallback, primary) = (hint.fallback.node, hint.primary.node);
+    let is_awaited = write.requirements.needs_ack_from(primary);
+    let mut merge = write.to_merge(Route {
+        may_wait: !is_awaited,
+        quiet: !is_awaited,
+        ..Route::default()
+    });
+    merge.hint_for = Some(primary);
+    request_cx.explain(|log| {
+        log.add_fallback(&cx.layouts, fallback, primary);
+        log.sent_hint(cx.now, fallback);
+    });
+    let header = request_cx.replica_header(cx);
+    send(cx, id, fallback, header, merge);
+}
+
+fn send(cx: &mut NodeContext, id: RequestId, node: NodeId, header: Header, merge: Merge) {
+    let request = ReplicaRequest::Merge(merge);
+    if node == cx.config.me {
+        cx.enqueue(Local::Ask(id, request));
+    } else {
+        cx.send(node, Message::Replica(id, header, request));
+    }
+}
