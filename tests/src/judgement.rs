@@ -77,7 +77,7 @@ pub fn judge(history: &[Operation], at_rest: &BTreeMap<String, Vec<u64>>) -> Vec
     let mut found = Vec::new();
     for (key, operations) in &by_key {
         let values = at_rest.get(*key).expect("each key was read");
-        found.extend(oracle::judge(key, REPLICAS, operations, values));
+        found.extend(oracle::check_key(key, REPLICAS, operations, values));
     }
     for op in history {
         if let Kind::Get(shown) = &op.kind {

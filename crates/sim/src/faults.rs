@@ -7,7 +7,7 @@ use crate::profile::Profile;
 
 /// The faults of one seed, with their probabilities. On average, about half of them are zero.
 #[derive(Clone, Debug)]
-pub(crate) struct Faults {
+pub(crate) struct FaultModel {
     /// Chance that a message is lost.
     pub(crate) loss: f64,
     /// Chance that a message about layouts is lost.
@@ -50,12 +50,12 @@ pub(crate) struct Faults {
     /// Maximum time for which a request waits for reads of the disk, in microseconds.
     pub(crate) parked_us_max: u64,
     /// Whether replicas acknowledge writes before the sync (`durability = "os"`). In this case,
-    /// crashes lose no unsynced data, except for [`Accident::LoseUnsyncedData`].
+    /// crashes lose no unsynced data, except for [`FaultKind::LoseUnsyncedData`].
     pub(crate) os_durability: bool,
-    /// The kinds of accidents that happen to nodes and links.
-    pub(crate) accidents: Vec<Accident>,
-    /// The mean time between two accidents, in microseconds.
-    pub(crate) accident_gap_us: u64,
+    /// The kinds of faults that happen to nodes and links.
+    pub(crate) kinds: Vec<FaultKind>,
+    /// The mean time between two faults, in microseconds.
+    pub(crate) fault_gap_us: u64,
 }
 
 /// The additional time of records on a slow link, in microseconds. It is longer than a node's first
@@ -68,14 +68,14 @@ const SLOW_NODE_US: u64 = 1_600_000;
 /// Maximum delay of a late merge, in microseconds.
 pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;
 
-/// Maximum duration of an accident, in microseconds.
-pub(crate) const ACCIDENT_US_MAX: u64 = 4_000_000;
+/// Maximum duration of a fault, in microseconds.
+pub(crate) const FAULT_US_MAX: u64 = 4_000_000;
 
-/// Maximum duration of a hiccup, in microseconds. A node that stalls for half a second is slow.
-pub(crate) const HICCUP_US_MAX: u64 = 450_000;
+/// Maximum duration of a region pause, in microseconds. After 500 ms, a node counts as slow.
+pub(crate) const REGION_PAUSE_US_MAX: u64 = 450_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Accident {
+pub(crate) enum FaultKind {
     /// All nodes of a machine stop at once and start again later. They lose all unsynced data
     /// except for a prefix.
     Crash,
@@ -86,7 +86,7 @@ pub(crate) enum Accident {
     /// A node does nothing for a while.
     Pause,
     /// Most nodes of a region do nothing for a moment.
-    Hiccup,
+    RegionPause,
     /// The network splits into two parts that cannot reach each other.
     Partition,
     /// Messages from one node to one other node are lost.
@@ -114,10 +114,10 @@ pub(crate) enum Accident {
     LoseUnsyncedData,
 }
 
-impl Faults {
+impl FaultModel {
     /// The faults of a healthy cluster: only latency.
     pub(crate) fn none() -> Self {
-        Faults {
+        FaultModel {
             loss: 0.0,
             layouts_loss: 0.0,
             merge_loss: 0.0,
@@ -138,22 +138,22 @@ impl Faults {
             sync_failure: 0.0,
             parked_us_max: 0,
             os_durability: false,
-            accidents: Vec::new(),
-            accident_gap_us: u64::MAX,
+            kinds: Vec::new(),
+            fault_gap_us: u64::MAX,
         }
     }
 
     /// Whether there is only latency.
     pub(crate) fn is_none(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
-        self.accidents.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
+        self.kinds.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
     }
 
     /// Whether all replicas answer reads at once. Only merges may be lost or late.
     pub(crate) fn spares_reads(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
         let is_fast = self.late_ms() <= 25 && self.sync_us_max <= 5_000;
-        self.accidents.is_empty() && chances == 0.0 && is_fast
+        self.kinds.is_empty() && chances == 0.0 && is_fast
     }
 
     /// The least latency towards a node. At a gray node, all messages are stragglers if any are.
@@ -173,10 +173,10 @@ impl Faults {
     /// Maximum time until a message is handled, in milliseconds.
     pub(crate) fn late_ms(&self) -> u64 {
         let straggler = if self.straggler > 0.0 { 2_000 } else { 0 };
-        let pause = if self.accidents.contains(&Accident::Pause) {
-            ACCIDENT_US_MAX / 1_000
-        } else if self.accidents.contains(&Accident::Hiccup) {
-            HICCUP_US_MAX / 1_000
+        let pause = if self.kinds.contains(&FaultKind::Pause) {
+            FAULT_US_MAX / 1_000
+        } else if self.kinds.contains(&FaultKind::RegionPause) {
+            REGION_PAUSE_US_MAX / 1_000
         } else {
             0
         };
@@ -186,24 +186,24 @@ impl Faults {
 
     /// Draws the faults that linearizable buckets must survive. No record is lost silently.
     fn draw_for_linearizable(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
-        use Accident::{Corruption, Crash, CutLink, Partition, Pause, RecordLoss, Rollback};
+        use FaultKind::{Corruption, Crash, CutLink, Partition, Pause, RecordLoss, Rollback};
         let ordinary = Profile {
             linearizable: false,
             ..profile.clone()
         };
-        let mut faults = Faults::draw(&ordinary, rng);
-        let accidents = &mut faults.accidents;
-        if accidents.contains(&Rollback) || accidents.contains(&RecordLoss) {
-            // The first of these accidents only copies the disks, and the seeds are short.
-            accidents.extend([Rollback; 3]);
+        let mut faults = FaultModel::draw(&ordinary, rng);
+        let kinds = &mut faults.kinds;
+        if kinds.contains(&Rollback) || kinds.contains(&RecordLoss) {
+            // The first of these faults only copies the disks, and the seeds are short.
+            kinds.extend([Rollback; 3]);
         }
-        if accidents.contains(&Corruption) {
-            accidents.extend([Corruption; 3]);
+        if kinds.contains(&Corruption) {
+            kinds.extend([Corruption; 3]);
         }
-        accidents.retain(|accident| *accident != RecordLoss);
-        // Each seed has accidents that change the owner.
+        kinds.retain(|fault| *fault != RecordLoss);
+        // Each seed has faults that change the owner.
         for _ in 0..3 {
-            accidents.push([Crash, CutLink, Partition, Pause][rng.random_range(0..4)]);
+            kinds.push([Crash, CutLink, Partition, Pause][rng.random_range(0..4)]);
         }
         faults.slow_link_delay_us = 0;
         faults
@@ -212,14 +212,14 @@ impl Faults {
     /// Draws the faults of the profile `lifecycle`. Only its operator destroys data, because a key
     /// may have a single copy.
     fn draw_for_lifecycle(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
-        use Accident::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+        use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
         let ordinary = Profile {
             lifecycle: false,
             ..profile.clone()
         };
-        let mut faults = Faults::draw(&ordinary, rng);
+        let mut faults = FaultModel::draw(&ordinary, rng);
         let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
-        faults.accidents.retain(|one| !losses.contains(one));
+        faults.kinds.retain(|one| !losses.contains(one));
         // With more losses, the layout would rarely change.
         faults.layouts_loss /= 2.0;
         faults.region_delay_us = [1_000, 10_000, 60_000][rng.random_range(0..3)];
@@ -232,33 +232,33 @@ impl Faults {
             return focus.faults();
         }
         if profile.linearizable && profile.faults {
-            return Faults::draw_for_linearizable(profile, rng);
+            return FaultModel::draw_for_linearizable(profile, rng);
         }
         if profile.lifecycle {
-            return Faults::draw_for_lifecycle(profile, rng);
+            return FaultModel::draw_for_lifecycle(profile, rng);
         }
-        if profile.hiccups {
-            return Faults {
+        if profile.pauses {
+            return FaultModel {
                 region_delay_us: [5_000, 20_000, 75_000][rng.random_range(0..3)],
                 copy_queue_us_max: 300_000,
-                accidents: vec![Accident::Hiccup],
-                accident_gap_us: rng.random_range(100_000..1_000_000),
-                ..Faults::none()
+                kinds: vec![FaultKind::RegionPause],
+                fault_gap_us: rng.random_range(100_000..1_000_000),
+                ..FaultModel::none()
             };
         }
         if profile.home_moves {
-            return Faults {
+            return FaultModel {
                 region_delay_us: [5_000, 20_000, 50_000][rng.random_range(0..3)],
                 // Otherwise the copies of a write would reach the other regions before any rival.
                 copy_queue_us_max: 300_000,
-                ..Faults::none()
+                ..FaultModel::none()
             };
         }
         if !profile.faults || (!profile.losses && rng.random_bool(0.1)) {
-            return Faults {
+            return FaultModel {
                 // If messages take long, more requests overlap.
                 delay_us_max: [1_000, 50_000][rng.random_range(0..2)],
-                ..Faults::none()
+                ..FaultModel::none()
             };
         }
         let maybe = |rng: &mut ChaCha12Rng, up_to: f64| {
@@ -269,32 +269,32 @@ impl Faults {
             }
         };
         let all = [
-            Accident::Crash,
-            Accident::Stop,
-            Accident::PowerLoss,
-            Accident::Pause,
-            Accident::Partition,
-            Accident::OneWay,
-            Accident::Reset,
-            Accident::FullDisk,
-            Accident::FailingReads,
-            Accident::ClockJump,
+            FaultKind::Crash,
+            FaultKind::Stop,
+            FaultKind::PowerLoss,
+            FaultKind::Pause,
+            FaultKind::Partition,
+            FaultKind::OneWay,
+            FaultKind::Reset,
+            FaultKind::FullDisk,
+            FaultKind::FailingReads,
+            FaultKind::ClockJump,
         ];
         let os_durability = rng.random_bool(0.2);
-        let accidents = all.into_iter().filter(|_| rng.random_bool(0.5));
-        let mut accidents: Vec<Accident> = accidents.collect();
+        let kinds = all.into_iter().filter(|_| rng.random_bool(0.5));
+        let mut kinds: Vec<FaultKind> = kinds.collect();
         // A failing disk destroys one copy. Two failing disks could destroy all copies, so each
         // seed has at most one of these kinds.
-        let kinds = if profile.losses { 4 } else { 6 };
-        accidents.extend(match rng.random_range(0..kinds) {
-            0 => Some(Accident::Rollback),
-            1 => Some(Accident::RecordLoss),
-            2 => Some(Accident::Corruption),
-            3 if os_durability => Some(Accident::LoseUnsyncedData),
-            3 if profile.losses => Some(Accident::Rollback),
+        let choices = if profile.losses { 4 } else { 6 };
+        kinds.extend(match rng.random_range(0..choices) {
+            0 => Some(FaultKind::Rollback),
+            1 => Some(FaultKind::RecordLoss),
+            2 => Some(FaultKind::Corruption),
+            3 if os_durability => Some(FaultKind::LoseUnsyncedData),
+            3 if profile.losses => Some(FaultKind::Rollback),
             _ => None,
         });
-        Faults {
+        FaultModel {
             loss: maybe(rng, 0.1),
             layouts_loss: if profile.changes {
                 maybe(rng, 0.95)
@@ -317,9 +317,9 @@ impl Faults {
             sync_failure: maybe(rng, 0.01),
             parked_us_max: 0,
             os_durability,
-            accidents,
-            accident_gap_us: rng.random_range(100_000..4_000_000),
-            ..Faults::none()
+            kinds,
+            fault_gap_us: rng.random_range(100_000..4_000_000),
+            ..FaultModel::none()
         }
     }
 }

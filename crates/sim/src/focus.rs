@@ -4,7 +4,7 @@
 //! in a row. A focus changes only the inputs. The nodes and the checks are those of all seeds.
 
 use crate::clients::Mix;
-use crate::faults::{Accident, Faults};
+use crate::faults::{FaultKind, FaultModel};
 
 /// The state that all seeds of a profile aim at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,39 +28,39 @@ pub enum Focus {
 }
 
 impl Focus {
-    pub(crate) fn faults(self) -> Faults {
-        let accidents = |kinds: &[Accident], gap_ms: u64| Faults {
-            accidents: kinds.to_vec(),
-            accident_gap_us: gap_ms * 1_000,
-            ..Faults::none()
+    pub(crate) fn faults(self) -> FaultModel {
+        let injecting = |kinds: &[FaultKind], gap_ms: u64| FaultModel {
+            kinds: kinds.to_vec(),
+            fault_gap_us: gap_ms * 1_000,
+            ..FaultModel::none()
         };
         match self {
-            Focus::LostRecords => accidents(&[Accident::RecordLoss, Accident::FullDisk], 200),
-            Focus::Rollbacks => Faults {
+            Focus::LostRecords => injecting(&[FaultKind::RecordLoss, FaultKind::FullDisk], 200),
+            Focus::Rollbacks => FaultModel {
                 straggler: 0.1,
-                ..accidents(&[Accident::Rollback], 8_000)
+                ..injecting(&[FaultKind::Rollback], 8_000)
             },
-            Focus::LateMerges => Faults {
+            Focus::LateMerges => FaultModel {
                 late_merges: 0.55,
-                ..accidents(&[Accident::Rollback], 3_000)
+                ..injecting(&[FaultKind::Rollback], 3_000)
             },
-            Focus::MissedExtensions => Faults {
+            Focus::MissedExtensions => FaultModel {
                 merge_loss: 0.7,
-                ..Faults::none()
+                ..FaultModel::none()
             },
-            Focus::MissedOverwrites => Faults {
+            Focus::MissedOverwrites => FaultModel {
                 merge_loss: 0.5,
-                ..Faults::none()
+                ..FaultModel::none()
             },
-            Focus::StaleHints => Faults {
+            Focus::StaleHints => FaultModel {
                 blocks_handoff: true,
-                ..accidents(&[Accident::Crash, Accident::FailingReads], 4_000)
+                ..injecting(&[FaultKind::Crash, FaultKind::FailingReads], 4_000)
             },
-            Focus::WrongRegion => Faults::none(),
-            Focus::Zombies => Faults {
+            Focus::WrongRegion => FaultModel::none(),
+            Focus::Zombies => FaultModel {
                 merge_loss: 0.2,
                 has_zombies: true,
-                ..Faults::none()
+                ..FaultModel::none()
             },
         }
     }

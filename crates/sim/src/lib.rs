@@ -89,7 +89,7 @@ pub struct Report {
     /// A hash of everything that happened, in order. Two runs of the same seed must have the same
     /// trace.
     pub trace: [u8; 32],
-    /// How often nodes took rare code paths and how often accidents happened, by name.
+    /// How often nodes took rare code paths and how often faults happened, by name.
     pub counts: BTreeMap<String, u64>,
     /// Every operation, for replay and for other checkers.
     pub history: Vec<history::Operation>,
@@ -105,15 +105,15 @@ pub fn run_seed(seed: u64, profile: &Profile) -> Report {
     let at_rest = world.check_convergence();
     let mut violations = std::mem::take(&mut world.violations);
     for (key, shown) in &at_rest {
-        violations.extend(oracle::judge(key, world.n(), &world.history, shown));
-        violations.extend(oracle::judge_listings(key, world.n(), &world.history));
+        violations.extend(oracle::check_key(key, world.n(), &world.history, shown));
+        violations.extend(oracle::check_listings(key, world.n(), &world.history));
     }
     let mut counts = BTreeMap::new();
     for (event, count) in &world.events {
         counts.insert(format!("{event:?}"), *count);
     }
-    for (accident, count) in &world.accidents {
-        counts.insert((*accident).to_owned(), *count);
+    for (fault, count) in &world.counts {
+        counts.insert((*fault).to_owned(), *count);
     }
     counts.extend(world.combinations().into_iter().map(|pair| (pair, 1)));
     let succeeded = world

@@ -10,7 +10,7 @@ const PROBE_US: u64 = 5_000_000;
 
 /// What one node's transport knows about its connection to another node.
 #[derive(Clone, Copy, Debug)]
-struct View {
+struct ConnectionState {
     up: bool,
     /// Since when `up` has been wrong, if it is wrong now.
     differs_since: Option<u64>,
@@ -26,7 +26,7 @@ struct View {
 
 /// A change that a transport noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Noticed {
+pub(crate) enum ConnectionChange {
     Up,
     Down,
 }
@@ -37,12 +37,12 @@ pub(crate) struct Network {
     nodes: usize,
     /// Whether messages from the first node to the second are lost.
     cut: Vec<Vec<bool>>,
-    views: Vec<Vec<View>>,
+    views: Vec<Vec<ConnectionState>>,
 }
 
 impl Network {
     pub(crate) fn new(nodes: usize) -> Self {
-        let view = View {
+        let view = ConnectionState {
             up: false,
             differs_since: None,
             delay_us: 0,
@@ -132,7 +132,7 @@ impl Network {
         rng: &mut ChaCha12Rng,
         epoch: impl Fn(usize) -> Option<u64>,
         monitors: impl Fn(usize, usize) -> bool,
-    ) -> Vec<(usize, usize, Noticed)> {
+    ) -> Vec<(usize, usize, ConnectionChange)> {
         let mut noticed = Vec::new();
         for a in 0..self.nodes {
             if epoch(a).is_none() {
@@ -163,7 +163,15 @@ impl Network {
                     view.up = is_up;
                     view.differs_since = None;
                     view.epoch = current.unwrap_or(view.epoch);
-                    noticed.push((a, b, if is_up { Noticed::Up } else { Noticed::Down }));
+                    noticed.push((
+                        a,
+                        b,
+                        if is_up {
+                            ConnectionChange::Up
+                        } else {
+                            ConnectionChange::Down
+                        },
+                    ));
                     if is_up {
                         // A node that accepts a connection probes its own one.
                         self.views[b][a].probed_until = now + PROBE_US / 10;

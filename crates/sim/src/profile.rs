@@ -30,7 +30,7 @@ pub struct Profile {
     pub retirements: bool,
     /// Whether nodes pause for less than half a second. They stay healthy, so the clients of
     /// registers use `local_quorum`, and expect regular reads in each region.
-    pub hiccups: bool,
+    pub pauses: bool,
     /// Whether work has a cost, and a client overloads the cluster.
     pub overload: bool,
     /// Whether the only clients are those of linearizable buckets. Each seed then draws its own
@@ -79,7 +79,7 @@ impl Profile {
         updates: false,
         restarts: false,
         retirements: false,
-        hiccups: false,
+        pauses: false,
         overload: false,
         linearizable: false,
         cuts: false,
@@ -148,8 +148,8 @@ impl Profile {
     /// Like [`Profile::MOVES`], and operators restart one node after the other. So the first
     /// replica of a key changes often. Every seed has Redis clients, whose commands must stay
     /// exact.
-    pub const HANDOVERS: Profile = Profile {
-        name: "handovers",
+    pub const RESTARTS: Profile = Profile {
+        name: "restarts",
         restarts: true,
         ..Profile::MOVES
     };
@@ -200,9 +200,9 @@ impl Profile {
     };
     /// Two healthy regions, each with more nodes than copies. Nodes often pause for less than half
     /// a second. Each region must keep all promises of a healthy cluster.
-    pub const HICCUPS: Profile = Profile {
-        name: "hiccups",
-        hiccups: true,
+    pub const PAUSES: Profile = Profile {
+        name: "pauses",
+        pauses: true,
         regions: 2,
         nodes: (8, 9),
         operations: (300, 500),
@@ -241,8 +241,8 @@ impl Profile {
     };
     /// Linearizable buckets, while operators restart nodes and change the layout. No request may
     /// fail.
-    pub const LINEARIZABLE_HANDOVERS: Profile = Profile {
-        name: "linearizable-handovers",
+    pub const LINEARIZABLE_RESTARTS: Profile = Profile {
+        name: "linearizable-restarts",
         faults: false,
         restarts: true,
         ..Profile::LINEARIZABLE.without_alterations()
@@ -297,19 +297,19 @@ impl Profile {
         Profile::ALTERATIONS,
         Profile::HOME_MOVES,
         Profile::MOVES,
-        Profile::HANDOVERS,
+        Profile::RESTARTS,
         Profile::UPDATES,
         Profile::IDLE_PEERS,
         Profile::CROWD,
         Profile::REGIONS,
         Profile::RETIREMENTS,
         Profile::CALM,
-        Profile::HICCUPS,
+        Profile::PAUSES,
         Profile::OVERLOAD,
         Profile::OVERLOAD_FAULTS,
         Profile::MIXED,
         Profile::LINEARIZABLE,
-        Profile::LINEARIZABLE_HANDOVERS,
+        Profile::LINEARIZABLE_RESTARTS,
         Profile::LINEARIZABLE_CUTS,
         Profile::LINEARIZABLE_DEGRADED,
         Profile::LINEARIZABLE_MOVES,
@@ -633,9 +633,9 @@ impl Mutant {
             Mutant::OverwriteCorrupt => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
-                Profile::HANDOVERS
+                Profile::RESTARTS
             }
-            Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
+            Mutant::TearScript | Mutant::IgnoreWatch => Profile::RESTARTS,
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,
             Mutant::FoundAgain | Mutant::CountUnrecoveredVotes => Profile::LIFECYCLE,

@@ -62,7 +62,7 @@ pub enum Effect {
 
 /// One operation, even if its request was sent several times.
 #[derive(Clone, Debug)]
-pub struct Event {
+pub struct CrdtEvent {
     /// The number of the operation.
     pub id: u64,
     /// The object: a key, or a key and the fields in it that lead to the object, separated by
@@ -154,7 +154,7 @@ fn is_counter(object: &str) -> bool {
 }
 
 /// The latest time at which an operation may have taken effect.
-fn latest(event: &Event) -> u64 {
+fn latest(event: &CrdtEvent) -> u64 {
     match event.outcome {
         Outcome::Unknown => u64::MAX,
         Outcome::Ok | Outcome::Fail => event.end,
@@ -179,7 +179,7 @@ impl Timing {
     /// The latest time at which a coordinator with a correct clock may have timestamped a write.
     /// The timestamp alone decides which write wins, even if a write reaches the other replicas
     /// late. So a write of unknown outcome does not win over later writes.
-    fn timestamp_max(self, write: &Event) -> u64 {
+    fn timestamp_max(self, write: &CrdtEvent) -> u64 {
         match write.outcome {
             Outcome::Unknown => write.end.saturating_add(self.late_us),
             Outcome::Ok | Outcome::Fail => write.end,
@@ -190,7 +190,11 @@ impl Timing {
 /// Checks all operations, and what a read of all keys from all replicas showed at rest. Returns the
 /// violations.
 #[must_use]
-pub fn judge(events: &[Event], at_rest: &BTreeMap<String, Names>, timing: Timing) -> Vec<String> {
+pub fn check_history(
+    events: &[CrdtEvent],
+    at_rest: &BTreeMap<String, Names>,
+    timing: Timing,
+) -> Vec<String> {
     // If a clock jumped, its node may delete the idempotency record of an increment too early. The
     // increment then counts twice if it is sent again.
     let jumped = timing.clocks_jumped > 0;
@@ -243,7 +247,7 @@ pub fn judge(events: &[Event], at_rest: &BTreeMap<String, Names>, timing: Timing
                 continue;
             }
             let shown = seen.shown.get(*object).unwrap_or(&nothing);
-            let judged = Judged {
+            let checker = ReadChecker {
                 events,
                 object,
                 whose,
@@ -251,10 +255,10 @@ pub fn judge(events: &[Event], at_rest: &BTreeMap<String, Names>, timing: Timing
                 jumped,
             };
             if keeps_one(object) {
-                judged.one(shown, timing, &mut found);
+                checker.one(shown, timing, &mut found);
             } else {
                 for name in names {
-                    judged.name(name, shown.contains_key(*name), &mut found);
+                    checker.name(name, shown.contains_key(*name), &mut found);
                 }
             }
         }
@@ -269,13 +273,13 @@ pub fn root(object: &str) -> &str {
 }
 
 /// Whether an operation adds this name to this object.
-fn adds(event: &Event, object: &str, name: &str) -> bool {
+fn adds(event: &CrdtEvent, object: &str, name: &str) -> bool {
     event.object == object && matches!(&event.effect, Effect::Add(of) if of == name)
 }
 
 /// One read, which is checked for one object.
-struct Judged<'a> {
-    events: &'a [Event],
+struct ReadChecker<'a> {
+    events: &'a [CrdtEvent],
     object: &'a str,
     /// How violations describe the read.
     whose: &'a str,
@@ -284,13 +288,13 @@ struct Judged<'a> {
     jumped: bool,
 }
 
-impl Judged<'_> {
+impl ReadChecker<'_> {
     /// The removals that may have happened and may have removed this name, or any name if `name` is
     /// `None`. Each removal is returned with the read on which it is based.
     fn removals<'e>(
         &'e self,
         name: Option<&'e str>,
-    ) -> impl Iterator<Item = (&'e Event, Option<&'e Snapshot>)> {
+    ) -> impl Iterator<Item = (&'e CrdtEvent, Option<&'e Snapshot>)> {
         let events = self.events.iter().filter(|e| e.outcome != Outcome::Fail);
         events.filter_map(move |event| {
             let Effect::Remove(only, seen) = &event.effect else {
@@ -304,7 +308,7 @@ impl Judged<'_> {
     }
 
     /// Whether this read certainly included the effect of an earlier operation.
-    fn meets(&self, other: &Event) -> bool {
+    fn meets(&self, other: &CrdtEvent) -> bool {
         self.seen.strict || (self.seen.session.is_some() && self.seen.session == other.session)
     }
 
@@ -317,9 +321,9 @@ impl Judged<'_> {
     /// Whether a removal may have removed what another operation added.
     fn may_remove(
         &self,
-        removal: &Event,
+        removal: &CrdtEvent,
         seen: Option<&Snapshot>,
-        added: &Event,
+        added: &CrdtEvent,
         name: &str,
     ) -> bool {
         match seen {
@@ -332,9 +336,9 @@ impl Judged<'_> {
     /// other operation added the same name.
     fn surely_removes(
         &self,
-        removal: &Event,
+        removal: &CrdtEvent,
         seen: Option<&Snapshot>,
-        added: &Event,
+        added: &CrdtEvent,
         name: &str,
         is_only: bool,
     ) -> bool {
@@ -352,7 +356,7 @@ impl Judged<'_> {
     fn name(&self, name: &str, is_there: bool, found: &mut Vec<String>) {
         let (object, whose) = (self.object, self.whose);
         let all = self.events.iter().filter(|e| adds(e, object, name));
-        let all: Vec<&Event> = all
+        let all: Vec<&CrdtEvent> = all
             .filter(|e| e.outcome != Outcome::Fail && e.start <= self.seen.end)
             .collect();
         if !is_there {
@@ -404,11 +408,12 @@ impl Judged<'_> {
         let own = self.events.iter().filter(|e| {
             e.object == self.object && e.session.is_some() && e.session == self.seen.session
         });
-        let sure = |e: &&Event| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
-        let own: Vec<&Event> = own.filter(sure).collect();
+        let sure =
+            |e: &&CrdtEvent| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
+        let own: Vec<&CrdtEvent> = own.filter(sure).collect();
         // Only removals from `lww` values count as writes. Other removals may have removed only
         // what a read had shown.
-        let is_write = |e: &&&Event| match e.effect {
+        let is_write = |e: &&&CrdtEvent| match e.effect {
             Effect::Add(_) => true,
             Effect::Remove(..) => self.object.starts_with("lww"),
             Effect::Read(_) => false,
@@ -437,11 +442,12 @@ impl Judged<'_> {
             return;
         }
         let texts: Vec<&String> = shown.keys().collect();
-        let written = |e: &&Event| {
+        let written = |e: &&CrdtEvent| {
             matches!(e.effect, Effect::Add(_)) && e.object == object && e.outcome != Outcome::Fail
         };
         let writes = || self.events.iter().filter(written);
-        let sure = |e: &&Event| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
+        let sure =
+            |e: &&CrdtEvent| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
         let skew_us = 2 * SKEW_US;
         match &texts[..] {
             [] => {
@@ -465,7 +471,7 @@ impl Judged<'_> {
                         "{object}, {whose}: {text} is there, but its write was refused"
                     ));
                 };
-                let may_be_removed = |write: &Event| {
+                let may_be_removed = |write: &CrdtEvent| {
                     let mut removals = self.removals(None);
                     timing.has_lost_data
                         && removals.any(|(r, _)| {
@@ -507,8 +513,8 @@ mod tests {
         assert_eq!(increments(1 << 100), None);
     }
 
-    fn event(id: u64, effect: Effect, times: Range<u64>) -> Event {
-        Event {
+    fn event(id: u64, effect: Effect, times: Range<u64>) -> CrdtEvent {
+        CrdtEvent {
             id,
             object: "set-0".to_owned(),
             effect,
@@ -522,7 +528,7 @@ mod tests {
         }
     }
 
-    fn add(id: u64, name: &str, times: Range<u64>) -> Event {
+    fn add(id: u64, name: &str, times: Range<u64>) -> CrdtEvent {
         event(id, Effect::Add(name.to_owned()), times)
     }
 
@@ -541,8 +547,8 @@ mod tests {
         [("set-0".to_owned(), names.collect())].into()
     }
 
-    fn found(events: &[Event], at_rest: &[(&str, u32)]) -> Vec<String> {
-        judge(events, &shown(at_rest), Timing::default())
+    fn found(events: &[CrdtEvent], at_rest: &[(&str, u32)]) -> Vec<String> {
+        check_history(events, &shown(at_rest), Timing::default())
     }
 
     #[test]
@@ -582,7 +588,7 @@ mod tests {
 
     #[test]
     fn the_last_text_wins() {
-        let write = |id: u64, times| Event {
+        let write = |id: u64, times| CrdtEvent {
             object: "lww-0".to_owned(),
             ..add(id, &format!("w{id}"), times)
         };
@@ -590,15 +596,24 @@ mod tests {
         let late = 10 * SKEW_US;
         let mut timing = Timing::default();
         let mut both = [write(0, 0..1), write(1, late..late + 1)];
-        assert_eq!(judge(&both, &shown("w1"), timing), Vec::<String>::new());
-        assert!(judge(&both, &shown("w0"), timing)[0].contains("wrote later"));
-        assert!(judge(&both, &BTreeMap::new(), timing)[0].contains("no value is there"));
+        assert_eq!(
+            check_history(&both, &shown("w1"), timing),
+            Vec::<String>::new()
+        );
+        assert!(check_history(&both, &shown("w0"), timing)[0].contains("wrote later"));
+        assert!(check_history(&both, &BTreeMap::new(), timing)[0].contains("no value is there"));
         // A write of unknown outcome may arrive late, and gets its timestamp when it arrives.
         both[0].outcome = Outcome::Unknown;
-        assert!(judge(&both, &shown("w0"), timing)[0].contains("wrote later"));
+        assert!(check_history(&both, &shown("w0"), timing)[0].contains("wrote later"));
         timing.late_us = late;
-        assert_eq!(judge(&both, &shown("w0"), timing), Vec::<String>::new());
+        assert_eq!(
+            check_history(&both, &shown("w0"), timing),
+            Vec::<String>::new()
+        );
         let near = [write(0, 0..1), write(1, 2..3)];
-        assert_eq!(judge(&near, &shown("w0"), timing), Vec::<String>::new());
+        assert_eq!(
+            check_history(&near, &shown("w0"), timing),
+            Vec::<String>::new()
+        );
     }
 }

@@ -124,7 +124,7 @@ fn a_put_by_a_node_that_missed_a_drop_has_an_unknown_outcome() {
 }
 
 /// The get cannot be repeated as it is, because it was checked for the old kind. Its client was
-/// told that the quorum was missed, and did not ask again (seed 11015038 of `handovers`).
+/// told that the quorum was missed, and did not ask again (seed 11015038 of `restarts`).
 #[test]
 fn a_get_by_a_node_that_missed_a_new_kind_is_refused() {
     let mut c = Cluster::of(3).comparing_tables();

@@ -110,20 +110,20 @@ use crate::history::{Condition, Kind, Operation, Outcome};
 /// Checks all operations on one key. `n` is its number of replicas. `at_rest` has the values that a
 /// read of all replicas showed at rest. Returns the violations.
 #[must_use]
-pub fn judge(key: &str, n: usize, history: &[Operation], at_rest: &[u64]) -> Vec<String> {
-    let judge = Judge::new(key, n, history);
+pub fn check_key(key: &str, n: usize, history: &[Operation], at_rest: &[u64]) -> Vec<String> {
+    let checker = KeyChecker::new(key, n, history);
     let mut found = Vec::new();
-    judge.acknowledged_puts_survive(at_rest, &mut found);
-    judge.removed_stays_removed(at_rest, &mut found);
-    judge.strict_gets_are_regular(&mut found);
-    judge.conditions_were_kept(&mut found);
-    judge.sessions_hold(&mut found);
-    for op in &judge.operations {
+    checker.acknowledged_puts_survive(at_rest, &mut found);
+    checker.removed_stays_removed(at_rest, &mut found);
+    checker.strict_gets_are_regular(&mut found);
+    checker.conditions_were_kept(&mut found);
+    checker.sessions_hold(&mut found);
+    for op in &checker.operations {
         if let Kind::Get(shown) = &op.kind {
-            judge.siblings_are_concurrent(&format!("get {}", op.id), shown, &mut found);
+            checker.siblings_are_concurrent(&format!("get {}", op.id), shown, &mut found);
         }
     }
-    judge.siblings_are_concurrent("the read at rest", at_rest, &mut found);
+    checker.siblings_are_concurrent("the read at rest", at_rest, &mut found);
     found
 }
 
@@ -141,10 +141,10 @@ fn latest(op: &Operation) -> u64 {
 /// Checks whether listings were right about one key. `n` is its number of replicas. Returns the
 /// violations.
 #[must_use]
-pub fn judge_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String> {
-    let judge = Judge::new(key, n, history);
+pub fn check_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String> {
+    let checker = KeyChecker::new(key, n, history);
     let mut found = Vec::new();
-    judge.pages_show_whole_batches(history, &mut found);
+    checker.pages_show_whole_batches(history, &mut found);
     for list in history.iter().filter(|op| op.outcome == Outcome::Ok) {
         let Kind::List(keys) = &list.kind else {
             continue;
@@ -154,7 +154,7 @@ pub fn judge_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
         }
         let r = list.strict.1;
         if keys.iter().any(|k| k == key) {
-            let mut begun = judge
+            let mut begun = checker
                 .puts
                 .values()
                 .filter(|put| put.start <= list.end && put.outcome != Outcome::Fail);
@@ -162,7 +162,7 @@ pub fn judge_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
                 if has_ended(put, list.start) {
                     return true;
                 }
-                let mut removers = judge.removers(put);
+                let mut removers = checker.removers(put);
                 removers.any(|op| {
                     op.acknowledged() && op.end < list.start && op.is_met_by(list, list.end, n)
                 })
@@ -176,12 +176,12 @@ pub fn judge_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
             }
             continue;
         }
-        for put in judge.puts.values() {
+        for put in checker.puts.values() {
             let must_be_seen = !put.fragile
                 && put.acknowledged()
                 && put.end < list.start
                 && put.is_met_by(list, list.end, n);
-            if must_be_seen && !judge.accounted_for(put.id, &[], list.end) {
+            if must_be_seen && !checker.accounted_for(put.id, &[], list.end) {
                 found.push(format!(
                     "key {key}: listing {} (r={r}) lacks it, but put {} (w={}) was acknowledged \
                      before it began",
@@ -208,7 +208,7 @@ struct Session {
     removed: BTreeSet<u64>,
 }
 
-struct Judge<'a> {
+struct KeyChecker<'a> {
     key: &'a str,
     n: usize,
     /// The operations on this key and the bucket drops, in the order of their numbers.
@@ -220,7 +220,7 @@ struct Judge<'a> {
     shown: BTreeSet<u64>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> KeyChecker<'a> {
     fn new(key: &'a str, n: usize, history: &'a [Operation]) -> Self {
         let concerns = |op: &&Operation| op.key == key || op.kind == Kind::Drop;
         let operations: Vec<&Operation> = history.iter().filter(concerns).collect();
@@ -270,7 +270,7 @@ impl<'a> Judge<'a> {
             .flatten()
             .copied()
             .collect();
-        Judge {
+        KeyChecker {
             key,
             n,
             operations,
@@ -568,7 +568,7 @@ impl<'a> Judge<'a> {
         self.leads_to(value, shown, until, None)
     }
 
-    /// Like [`Judge::accounted_for`], but ignores the operation `ignored`.
+    /// Like [`KeyChecker::accounted_for`], but ignores the operation `ignored`.
     fn leads_to(&self, value: u64, shown: &[u64], until: u64, ignored: Option<u64>) -> bool {
         let mut open = vec![value];
         let mut visited: BTreeSet<u64> = ignored.into_iter().collect();

@@ -45,7 +45,7 @@ fn unknown(mut op: Operation) -> Operation {
 }
 
 fn found(history: &[Operation], at_rest: &[u64]) -> Vec<String> {
-    judge("k", 3, history, at_rest)
+    check_key("k", 3, history, at_rest)
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_listing_must_show_exactly_the_acknowledged_keys() {
         list.strict.1 = r;
         list
     };
-    let found = |history: &[Operation]| judge_listings("k", 3, history);
+    let found = |history: &[Operation]| check_listings("k", 3, history);
     let put = || op(0, Kind::Put, None, 0..1);
     assert_eq!(found(&[put(), listing(&["k"], 2)]), Vec::<String>::new());
     assert!(found(&[put(), listing(&[], 2)])[0].contains("lacks it"));
@@ -326,7 +326,7 @@ fn a_page_shows_all_of_a_batch_or_nothing() {
             on("a", of_page(shown.0)),
             on("b", of_page(shown.1)),
         ];
-        let found = judge_listings("a", 3, &history);
+        let found = check_listings("a", 3, &history);
         assert_eq!(found.is_empty(), is_whole, "{shown:?}: {found:?}");
     }
 }

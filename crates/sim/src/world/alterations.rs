@@ -115,7 +115,7 @@ impl World {
             if let Ok(next) = current.next_altered(nodes.to_vec(), &alterations)
                 && self.has_enough_replicas(&next, &sets)
             {
-                count_kinds(&mut self.accidents, current, &next, set);
+                count_kinds(&mut self.counts, current, &next, set);
                 return Some(alterations);
             }
         }
@@ -167,7 +167,7 @@ impl World {
     /// an erasure as long as it has a record or a hint of the set (rule A11).
     pub(super) fn check_erasure_report(&mut self, from: usize, message: &Message) {
         let (Message::Reply(_, ReplicaReply::Status(status)), Some(node)) =
-            (message, &self.slots[from].node)
+            (message, &self.hosts[from].node)
         else {
             return;
         };
@@ -219,8 +219,8 @@ impl World {
         }
         for (bucket, key, replicas) in self.keys_with_replicas() {
             let is_stored = |node: &Node| node.inspect().stored(&bucket, &key).is_some();
-            for (i, slot) in self.slots.iter().enumerate() {
-                if !replicas.contains(&i) && slot.node.as_ref().is_some_and(is_stored) {
+            for (i, host) in self.hosts.iter().enumerate() {
+                if !replicas.contains(&i) && host.node.as_ref().is_some_and(is_stored) {
                     left.push(format!(
                         "key {key}: at rest node {i} has it, but is no replica"
                     ));

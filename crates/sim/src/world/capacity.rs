@@ -26,7 +26,7 @@ const LINK_BYTES_PER_US: u64 = 10;
 #[derive(Default)]
 pub(super) struct Capacity {
     /// The events that wait for the CPU, each with its arrival.
-    events: VecDeque<(u64, Happening)>,
+    events: VecDeque<(u64, Event)>,
     is_running: bool,
     /// The CPU time of the current event so far.
     cost_us: u64,
@@ -41,10 +41,8 @@ pub(super) struct Capacity {
 
 impl Capacity {
     /// Discards the queues of a crashed process. `missed` has the events of its pause, if any.
-    pub(super) fn crash(&mut self, missed: &[Happening]) {
-        self.is_running &= !missed
-            .iter()
-            .any(|one| matches!(one, Happening::CpuFree(_)));
+    pub(super) fn crash(&mut self, missed: &[Event]) {
+        self.is_running &= !missed.iter().any(|one| matches!(one, Event::CpuFree(_)));
         self.events.clear();
         self.admission = Admission::default();
         self.permits.clear();
@@ -105,20 +103,20 @@ impl World {
     /// Whether a node has more events than one iteration handles. Always false without faults.
     pub(super) fn has_backlog(&self, i: usize) -> bool {
         let mut events = self.capacities.get(i).into_iter().flat_map(|of| &of.events);
-        let oldest = events.find(|(_, event)| !matches!(event, Happening::Wake { .. }));
+        let oldest = events.find(|(_, event)| !matches!(event, Event::Wake { .. }));
         self.profile.faults && oldest.is_some_and(|(arrived, _)| arrived + ITERATION_US < self.now)
     }
 
     /// Queues an event for the CPU of a node. Without the cost model, it happens at once.
-    pub(super) fn wait_for_cpu(&mut self, i: usize, happening: Happening) {
+    pub(super) fn wait_for_cpu(&mut self, i: usize, event: Event) {
         let Some(capacity) = self.capacities.get_mut(i) else {
-            return self.execute(happening);
+            return self.execute(event);
         };
-        match happening {
-            Happening::CpuFree(_) => return self.execute(happening),
+        match event {
+            Event::CpuFree(_) => return self.execute(event),
             // A server checks its timers in each iteration of its event loop.
-            Happening::Wake { .. } => capacity.events.push_front((self.now, happening)),
-            _ => capacity.events.push_back((self.now, happening)),
+            Event::Wake { .. } => capacity.events.push_front((self.now, event)),
+            _ => capacity.events.push_back((self.now, event)),
         }
         if !capacity.is_running {
             self.on_cpu_free(i);
@@ -129,28 +127,28 @@ impl World {
     pub(super) fn on_cpu_free(&mut self, i: usize) {
         let next = self.capacities[i].events.pop_front();
         self.capacities[i].is_running = next.is_some();
-        let Some((arrived, mut happening)) = next else {
+        let Some((arrived, mut event)) = next else {
             return;
         };
         if self.profile.faults
-            && let Happening::Deliver { message, .. } = &mut happening
+            && let Event::Deliver { message, .. } = &mut event
             && !deduct_queue_time(message, self.now - arrived)
         {
             if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message {
                 self.input(i, Input::MergeDropped(merge.clone()));
             }
         } else {
-            self.execute(happening);
+            self.execute(event);
         }
         self.poll_admission(i);
         let cost_us = EVENT_US + std::mem::take(&mut self.capacities[i].cost_us);
-        if let Some(node) = &mut self.slots[i].node {
+        if let Some(node) = &mut self.hosts[i].node {
             node.note_queueing_delay(Duration::from_micros(self.now + cost_us - arrived));
             if self.capacities[i].admission.is_overloaded(Time(self.now)) {
                 node.note_overload();
             }
         }
-        self.plan(cost_us, Happening::CpuFree(i));
+        self.schedule(cost_us, Event::CpuFree(i));
     }
 
     /// Passes a request to a node, through admission control. Each workload is a flow.
@@ -191,7 +189,7 @@ impl World {
                     self.input(i, Input::Request(caller, header, request));
                 }
                 Verdict::Shed((caller, ..)) => {
-                    *self.accidents.entry("request shed").or_default() += 1;
+                    *self.counts.entry("request shed").or_default() += 1;
                     self.output(
                         i,
                         Output::Answer(caller, Answer::Refused(Refusal::Overloaded)),

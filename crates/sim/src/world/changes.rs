@@ -20,7 +20,7 @@ impl World {
         let has_own_operator = self.profile.retirements || self.profile.lifecycle;
         if self.profile.changes && !has_own_operator && !is_early {
             let gap = self.rng.random_range(0..self.change_gap_us * 2);
-            self.plan(gap, Happening::Change);
+            self.schedule(gap, Event::Change);
         }
     }
 
@@ -30,12 +30,12 @@ impl World {
     /// [alterations](super::alterations), a change may also alter a replica set, or only do that.
     pub(super) fn change(&mut self) {
         if (self.profile.restarts || self.profile.home_moves) && !self.is_operator_free() {
-            return self.plan(CONNECTION_CHECK_US, Happening::Change);
+            return self.schedule(CONNECTION_CHECK_US, Event::Change);
         }
         self.applied_at = self.now;
         if self.has_lost_members() {
             self.force_layout();
-            return self.plan(FORCE_EVERY_US, Happening::Change);
+            return self.schedule(FORCE_EVERY_US, Event::Change);
         }
         // With several regions, a replica set could lose all its regions.
         let may_lose_nodes = self.may_declare_dead
@@ -47,8 +47,8 @@ impl World {
         }
         let operators = if self.rng.random_bool(0.3) { 2 } else { 1 };
         for _ in 0..operators {
-            let asked = self.rng.random_range(0..self.slots.len());
-            let Some(node) = &self.slots[asked].node else {
+            let asked = self.rng.random_range(0..self.hosts.len());
+            let Some(node) = &self.hosts[asked].node else {
                 continue;
             };
             let known = node.layouts().clone();
@@ -60,7 +60,7 @@ impl World {
             for spec in current.nodes() {
                 members.insert(spec.id.0 as usize, spec.weight);
             }
-            let outside: Vec<usize> = (0..self.slots.len())
+            let outside: Vec<usize> = (0..self.hosts.len())
                 .filter(|i| !members.contains_key(i) && !self.gone.contains(i))
                 .collect();
             let inside: Vec<usize> = members.keys().copied().collect();
@@ -71,7 +71,7 @@ impl World {
             let what = match (self.rng.random_range(0..6), joiner, leaver) {
                 _ if only_alters => "same nodes",
                 (4 | 5, ..) => {
-                    let all: Vec<usize> = (0..self.slots.len())
+                    let all: Vec<usize> = (0..self.hosts.len())
                         .filter(|i| !self.gone.contains(i))
                         .collect();
                     let many = self.rng.random_range(3..=all.len());
@@ -139,7 +139,7 @@ impl World {
                 level: None,
                 alterations,
             };
-            *self.accidents.entry(what).or_default() += 1;
+            *self.counts.entry(what).or_default() += 1;
             self.send_own_request(0, asked, Request::Apply(Box::new(apply)));
         }
         self.plan_change();
@@ -150,12 +150,12 @@ impl World {
         let at = self.now;
         self.losses.push(Loss { at, key: None });
         self.unaware_dead.insert(i);
-        *self.accidents.entry("declared dead").or_default() += 1;
+        *self.counts.entry("declared dead").or_default() += 1;
     }
 
     /// Notes when a node hears that it was declared dead.
     pub(super) fn note_dead(&mut self, i: usize) {
-        let node = self.slots[i].node.as_ref();
+        let node = self.hosts[i].node.as_ref();
         if self.unaware_dead.contains(&i)
             && node.is_some_and(|node| node.layouts().is_dead(NodeId(i as u64)))
         {
@@ -166,8 +166,8 @@ impl World {
 
     /// An operator sets the bootstrap throttle. Zero pauses the layout change.
     pub(super) fn set_throttle(&mut self, node: usize, bytes_per_second: Option<u64>) {
-        if bytes_per_second == Some(0) && self.slots[node].node.is_some() {
-            *self.accidents.entry("change paused").or_default() += 1;
+        if bytes_per_second == Some(0) && self.hosts[node].node.is_some() {
+            *self.counts.entry("change paused").or_default() += 1;
         }
         self.send_own_request(0, node, Request::SetThrottle(bytes_per_second));
     }
@@ -178,7 +178,7 @@ impl World {
             return vec![self.settled_layout.clone()];
         }
         let mut all: BTreeMap<u64, Layout> = BTreeMap::new();
-        for node in self.slots.iter().filter_map(|slot| slot.node.as_ref()) {
+        for node in self.hosts.iter().filter_map(|host| host.node.as_ref()) {
             for layout in node.layouts().all() {
                 all.entry(layout.version())
                     .or_insert_with(|| layout.clone());
@@ -209,7 +209,7 @@ impl World {
     /// Checks that no two nodes ever use different layouts of the same version.
     pub(super) fn check_layouts(&mut self) {
         let mut split = Vec::new();
-        for node in self.slots.iter().filter_map(|slot| slot.node.as_ref()) {
+        for node in self.hosts.iter().filter_map(|host| host.node.as_ref()) {
             for layout in node.layouts().all() {
                 let digest = layout.digest();
                 let known = self
@@ -221,10 +221,10 @@ impl World {
                 }
             }
         }
-        if self.events.contains_key(&Event::LayoutsUnsound) {
+        if self.events.contains_key(&NodeEvent::LayoutsUnsound) {
             self.violations
                 .push("a node was sent layouts that cannot be valid".to_owned());
-            self.events.remove(&Event::LayoutsUnsound);
+            self.events.remove(&NodeEvent::LayoutsUnsound);
         }
         for version in split {
             self.violations
@@ -235,7 +235,7 @@ impl World {
     /// Whether all nodes use the latest layout, and no change is under way.
     pub(super) fn no_change_is_left(&self) -> bool {
         let latest = self.layouts().pop().map(|l| l.version());
-        let mut nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         nodes.all(|node| {
             let known = node.layouts();
             known.changes.is_empty() && Some(known.current.version()) == latest
@@ -245,7 +245,7 @@ impl World {
     /// The default replica set, and those of all generations of buckets that any node knows.
     pub(super) fn replica_sets(&self) -> Vec<ReplicaSet> {
         let mut all = vec![Properties::default()];
-        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         for entry in nodes.flat_map(|node| node.inspect().buckets()) {
             let older = entry.superseded.into_iter().flat_map(|older| older.used);
             all.extend(older.filter_map(|(_, properties)| properties));
@@ -269,10 +269,10 @@ impl World {
         let sets = self.replica_sets();
         // A recovery waits for full replicas (`docs/operating/failures.md`), and a handover waits
         // for the recovery. The other profiles keep the disks full because of their pinned seeds.
-        let mut damaged = self.lost_disks.iter().flat_map(|i| &self.slots[*i].node);
+        let mut damaged = self.lost_disks.iter().flat_map(|i| &self.hosts[*i].node);
         let needs_room =
             self.profile.mixed && damaged.any(|node| node.inspect().incomplete_vnodes() > 0);
-        for i in 0..self.slots.len() {
+        for i in 0..self.hosts.len() {
             let holds = |layout: &Layout, p, set| {
                 layout
                     .primaries(Partition(p), set)
@@ -284,8 +284,8 @@ impl World {
                 && !sets
                     .iter()
                     .any(|set| (0..latest.partitions()).any(|p| gains(p, set)));
-            if is_full != self.slots[i].full {
-                *self.accidents.entry("change with full disks").or_default() += 1;
+            if is_full != self.hosts[i].full {
+                *self.counts.entry("change with full disks").or_default() += 1;
                 self.fill_disk(i, is_full);
             }
         }
@@ -299,7 +299,7 @@ impl World {
         self.run_for(CONNECTION_CHECK_US);
         // With the slowest throttle that a seed can have, the changes would not be complete in
         // time.
-        for node in 0..self.slots.len() {
+        for node in 0..self.hosts.len() {
             self.set_throttle(node, Some(FINISHING_THROTTLE));
         }
         let until = self.now + self.allow_for_slow_links(CHANGE_US);
@@ -314,9 +314,9 @@ impl World {
         }
         if !self.no_change_is_left() {
             let nodes = self
-                .slots
+                .hosts
                 .iter_mut()
-                .filter_map(|slot| Some((slot.node.as_mut()?, slot.full)));
+                .filter_map(|host| Some((host.node.as_mut()?, host.full)));
             let states: Vec<String> = nodes
                 .map(|(node, is_full)| {
                     let (left, is_verified) = (
@@ -337,8 +337,8 @@ impl World {
             self.violations
                 .push(format!("a layout change does not finish: {states:?}"));
         }
-        for i in 0..self.slots.len() {
-            if self.slots[i].full {
+        for i in 0..self.hosts.len() {
+            if self.hosts[i].full {
                 self.fill_disk(i, false);
             }
         }

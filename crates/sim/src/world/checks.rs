@@ -58,7 +58,7 @@ impl World {
     /// The values that a node stores for its corrupt keys, which it has to repair. Values with a
     /// TTL are left out, because they may expire at any time.
     pub(super) fn values_to_repair(&self, i: usize) -> Vec<(String, Dot)> {
-        let Some(node) = &self.slots[i].node else {
+        let Some(node) = &self.hosts[i].node else {
             return Vec::new();
         };
         let mut values = Vec::new();
@@ -85,7 +85,7 @@ impl World {
         if before.is_empty() || self.drops() > 0 {
             return;
         }
-        let Some(node) = &self.slots[i].node else {
+        let Some(node) = &self.hosts[i].node else {
             return;
         };
         for (key, dot) in before {
@@ -304,10 +304,10 @@ impl World {
         }
         let replicas = self.replicas_of(&key);
         let generation = self.generation();
-        let nodes = 0..self.slots.len();
+        let nodes = 0..self.hosts.len();
         let on_disks: Vec<_> = nodes
             .map(|node| {
-                (self.slots[node].epoch > 0).then(|| self.on_disk(node, generation, &key))?
+                (self.hosts[node].epoch > 0).then(|| self.on_disk(node, generation, &key))?
             })
             .collect();
         // The context also has the counters before each written value that belong to other keys.
@@ -355,7 +355,7 @@ impl World {
             written.iter().flatten().all(has) && removed.iter().all(is_gone)
         };
         let has = |node: &usize| on_disks[*node].as_ref().is_some_and(holds);
-        Some((0..self.slots.len()).filter(has).collect())
+        Some((0..self.hosts.len()).filter(has).collect())
     }
 
     /// Checks that so many nodes have an acknowledged write on disk as its client asked for. Hints
@@ -387,7 +387,7 @@ impl World {
 
     /// The generations to which a context of a bucket may belong, the likely ones first.
     pub(super) fn possible_generations(&self, bucket: &str) -> impl Iterator<Item = u32> {
-        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         nodes
             .map(move |node| node.generation_of(bucket))
             .chain(0..1 << 20)
@@ -395,7 +395,7 @@ impl World {
 
     /// The latest generation of the bucket that any node knows of.
     fn generation(&self) -> u32 {
-        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         let entries = nodes.flat_map(|node| node.inspect().buckets());
         let entries = entries.filter(|entry| entry.name == BUCKET);
         entries.map(|entry| entry.generation).max().unwrap_or(0)
@@ -404,7 +404,7 @@ impl World {
     /// What would be left of a key on a node's disk if the power failed now: its record, including
     /// hints, and the dots that the clock of its vnode contains.
     pub(super) fn on_disk(&self, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
-        let node = self.peek(i, &self.slots[i].disk);
+        let node = self.peek(i, &self.hosts[i].disk);
         let mut all = Record::new();
         let stored = node.inspect().stored_in(BUCKET, generation, key);
         for bytes in stored

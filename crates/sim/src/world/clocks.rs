@@ -24,18 +24,18 @@ const NOTICE_US: u64 = 4_000_000;
 impl World {
     /// The time of day according to a node's clock, in milliseconds since the Unix epoch.
     pub(super) fn clock_ms(&self, i: usize) -> u64 {
-        let slot = &self.slots[i];
-        (EPOCH_MS + self.now / 1_000).saturating_add_signed(slot.offset_ms + slot.jump_ms)
+        let host = &self.hosts[i];
+        (EPOCH_MS + self.now / 1_000).saturating_add_signed(host.offset_ms + host.jump_ms)
     }
 
     /// Gives a node its host statistics and the time of day.
     pub(super) fn send_host_stats(&mut self, i: usize) {
-        if self.slots[i].paused {
+        if self.hosts[i].paused {
             return;
         }
         let host_stats = HostStats {
             disk_free_bytes: Some(self.disk_free_bytes(i)),
-            disk_reserve_bytes: accidents::DISK_RESERVE_BYTES,
+            disk_reserve_bytes: injection::DISK_RESERVE_BYTES,
             is_saturated: self.has_backlog(i),
             reads_hang: self.reads_hang(i),
             clock_ms: self.clock_ms(i),
@@ -44,22 +44,22 @@ impl World {
         self.input(i, Input::HostStats(Box::new(host_stats)));
         // Deferred background work must be safe under all other faults.
         let is_overloaded =
-            self.slots[i].seed[1].is_multiple_of(8) && !self.is_calm && !self.healing;
-        if let Some(node) = self.slots[i]
+            self.hosts[i].seed[1].is_multiple_of(8) && !self.is_calm && !self.healing;
+        if let Some(node) = self.hosts[i]
             .node
             .as_mut()
             .filter(|_| is_overloaded && !self.profile.overload)
         {
             node.note_overload();
         }
-        if let Some(symptom) = self.slots[i].node.as_ref().and_then(Node::symptom) {
-            *self.accidents.entry(symptom.text()).or_default() += 1;
+        if let Some(symptom) = self.hosts[i].node.as_ref().and_then(Node::symptom) {
+            *self.counts.entry(symptom.text()).or_default() += 1;
         }
     }
 
     pub(super) fn send_host_stats_to_all(&mut self) {
-        self.plan(HOST_STATS_US, Happening::HostStats);
-        for i in 0..self.slots.len() {
+        self.schedule(HOST_STATS_US, Event::HostStats);
+        for i in 0..self.hosts.len() {
             self.send_host_stats(i);
         }
     }
@@ -136,8 +136,8 @@ impl World {
 
     /// Checks which nodes refuse to store times. `must_refuse` returns `None` if both are right.
     fn check_clock_faults(&mut self, when: &str, must_refuse: impl Fn(usize) -> Option<bool>) {
-        for (i, slot) in self.slots.iter().enumerate() {
-            let fault = slot
+        for (i, host) in self.hosts.iter().enumerate() {
+            let fault = host
                 .node
                 .as_ref()
                 .and_then(|node| node.inspect().clock_fault());
@@ -151,7 +151,7 @@ impl World {
 
     /// Makes a node's clock wrong by so many milliseconds, or right with 0.
     pub(super) fn set_jump(&mut self, i: usize, jump_ms: i64) {
-        self.slots[i].jump_ms = jump_ms;
+        self.hosts[i].jump_ms = jump_ms;
         if jump_ms != 0 {
             self.clocks_jumped.insert(i);
         }

@@ -3,7 +3,7 @@
 //! them.
 
 use super::*;
-use crate::faults::ACCIDENT_US_MAX;
+use crate::faults::FAULT_US_MAX;
 
 /// The most cold reads for one input. Some rows cannot be named beforehand.
 const COLD_READS_MAX: u64 = 8;
@@ -60,14 +60,14 @@ impl ColdReads {
 
     /// The longest time for which a request is parked, in microseconds.
     pub(super) fn wait_us_max(&self) -> u64 {
-        self.read_us_max + if self.hang > 0.0 { ACCIDENT_US_MAX } else { 0 }
+        self.read_us_max + if self.hang > 0.0 { FAULT_US_MAX } else { 0 }
     }
 }
 
 impl World {
     /// Prepares a node's disk for an input. Returns its number of cold reads so far.
     pub(super) fn begin_cold_reads(&mut self, i: usize, input: &Input) -> u64 {
-        let disk = &self.slots[i].disk;
+        let disk = &self.hosts[i].disk;
         if let Some(cold) = &mut self.cold_reads {
             disk.make_slow();
             // New work must prefetch all its rows. It begins with a request, or with a timer.
@@ -79,20 +79,20 @@ impl World {
                     | Input::Wake
             );
             // With any input, a timer may continue a request that is under way.
-            let has_requests = self.slots[i]
+            let has_requests = self.hosts[i]
                 .node
                 .as_ref()
                 .is_some_and(|node| node.in_flight() > 0);
             // Other work may have read the rows of a waiting step, which makes them evictable.
             let resumes = matches!(input, Input::Wake)
-                && self.slots[i]
+                && self.hosts[i]
                     .node
                     .as_ref()
                     .is_some_and(|node| node.inspect().has_prefetched_tombstones());
             disk.allow_rereads(!is_new_work || has_requests || resumes);
             if self.now >= cold.aged_at + RECENT_US {
                 cold.aged_at = self.now;
-                self.slots.iter().for_each(|slot| slot.disk.age());
+                self.hosts.iter().for_each(|host| host.disk.age());
             }
             if cold.rng.random_bool(cold.eviction) {
                 disk.evict();
@@ -104,30 +104,30 @@ impl World {
     /// Counts the cold reads of an input, and plans when its new tickets are done. `tickets` has
     /// the tickets that were pending before the input.
     pub(super) fn end_cold_reads(&mut self, i: usize, before: u64, tickets: &[u64]) {
-        let (Some(cold), slot) = (&mut self.cold_reads, &self.slots[i]) else {
+        let (Some(cold), host) = (&mut self.cold_reads, &self.hosts[i]) else {
             return;
         };
         cold.most = cold
             .most
-            .max((slot.disk.cold_reads() - before, i, self.now));
-        let (epoch, mut planned) = (slot.epoch, Vec::new());
+            .max((host.disk.cold_reads() - before, i, self.now));
+        let (epoch, mut planned) = (host.epoch, Vec::new());
         let may_hang = !self.healing && cold.hanging_node.is_none_or(|node| node == i);
         let hangs_until = cold.hangs_until.entry(i).or_default();
-        for ticket in slot.disk.pending_tickets() {
+        for ticket in host.disk.pending_tickets() {
             if Some(&ticket) <= tickets.last() {
                 continue;
             }
             if may_hang && *hangs_until <= self.now && cold.rng.random_bool(cold.hang) {
-                *hangs_until = self.now + cold.rng.random_range(0..ACCIDENT_US_MAX);
-                *self.accidents.entry("hanging disk").or_default() += 1;
+                *hangs_until = self.now + cold.rng.random_range(0..FAULT_US_MAX);
+                *self.counts.entry("hanging disk").or_default() += 1;
             }
             let read_us = cold.rng.random_range(0..cold.read_us_max);
             planned.push((hangs_until.saturating_sub(self.now) + read_us, ticket));
         }
         for (delay, ticket) in planned {
-            self.plan(
+            self.schedule(
                 delay,
-                Happening::Prefetched {
+                Event::Prefetched {
                     node: i,
                     epoch,
                     ticket,
@@ -138,9 +138,9 @@ impl World {
 
     pub(super) fn prefetched(&mut self, i: usize, epoch: u64, ticket: u64) {
         if self.running_epoch(i) == Some(epoch) {
-            self.slots[i].disk.finish_ticket(ticket);
+            self.hosts[i].disk.finish_ticket(ticket);
             self.note(b"prefetched", i, ticket);
-            *self.accidents.entry("cold rows").or_default() += 1;
+            *self.counts.entry("cold rows").or_default() += 1;
             self.input(i, Input::Prefetched);
         }
     }

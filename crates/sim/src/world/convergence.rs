@@ -12,31 +12,31 @@ impl World {
     /// replicas must converge.
     pub(crate) fn run_healing(&mut self) {
         self.healing = true;
-        let has_full_disks = self.faults.accidents.contains(&Accident::FullDisk);
+        let has_full_disks = self.faults.kinds.contains(&FaultKind::FullDisk);
         let has_late_merges = self.faults.late_merges > 0.0;
         self.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
-        self.faults = Faults {
+        self.faults = FaultModel {
             os_durability: self.faults.os_durability,
             slow_link_delay_us: self.faults.slow_link_delay_us,
             parked_us_max: self.faults.parked_us_max,
-            ..Faults::none()
+            ..FaultModel::none()
         };
         self.network.heal();
-        for node in 0..self.slots.len() {
-            if self.slots[node].paused {
+        for node in 0..self.hosts.len() {
+            if self.hosts[node].paused {
                 self.resume(node);
             }
             // If a node's disk has failed, restart the node on a working disk with the surviving
             // data, as an operator would.
-            if self.slots[node].disk_failed && self.slots[node].node.is_some() {
+            if self.hosts[node].disk_failed && self.hosts[node].node.is_some() {
                 self.crash(node, !self.faults.os_durability);
             }
-            if self.slots[node].node.is_none() {
+            if self.hosts[node].node.is_none() {
                 self.start(node);
             }
-            self.slots[node].jump_ms = 0;
-            self.slots[node].reads_fail = 0.0;
-            self.slots[node].disk.heal(Family::Hints);
+            self.hosts[node].jump_ms = 0;
+            self.hosts[node].reads_fail = 0.0;
+            self.hosts[node].disk.heal(Family::Hints);
             self.fill_disk(node, false);
         }
         if self.profile.retirements {
@@ -142,7 +142,7 @@ impl World {
         // node has heard of, because no node asks them.
         let members = self.settled_layout.nodes().iter().map(|n| n.id.0 as usize);
         let tables: Vec<_> = members
-            .filter_map(|i| self.slots[i].node.as_ref())
+            .filter_map(|i| self.hosts[i].node.as_ref())
             .map(|node| node.inspect().buckets())
             .collect();
         if tables.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -209,7 +209,7 @@ impl World {
     /// Runs until the replicas have converged, and checks that all Paxos logs are empty by then.
     fn converge_with_empty_logs(&mut self) {
         let log_entries = |world: &World| -> Vec<usize> {
-            let nodes = world.slots.iter().map(|slot| slot.node.as_ref());
+            let nodes = world.hosts.iter().map(|host| host.node.as_ref());
             let counts = nodes.map(|node| node.map_or(0, |node| node.inspect().log_entries()));
             counts.collect()
         };
@@ -251,7 +251,7 @@ impl World {
 
     /// Whether all replicas are equal and no hints or maintenance are left.
     pub(super) fn has_converged(&mut self) -> bool {
-        let mut nodes = self.slots.iter_mut().filter_map(|slot| slot.node.as_mut());
+        let mut nodes = self.hosts.iter_mut().filter_map(|host| host.node.as_mut());
         nodes.all(|node| {
             node.inspect().maintenance_left().is_empty() && node.pending_hints().is_empty()
         }) && self.all_differences().is_empty()
@@ -260,13 +260,13 @@ impl World {
     /// Checks that each node becomes idle. The nodes need not be idle at the same time, because
     /// each of them starts maintenance now and then.
     fn check_all_become_idle(&mut self) {
-        for i in 0..self.slots.len() {
+        for i in 0..self.hosts.len() {
             let is_idle = |world: &World| {
-                let node = world.slots[i].node.as_ref();
+                let node = world.hosts[i].node.as_ref();
                 node.is_none_or(|node| node.inspect().is_idle())
             };
             self.run_until(SETTLE_US, CONNECTION_CHECK_US, |world| is_idle(world));
-            if let Some(node) = self.slots[i].node.as_ref().filter(|_| !is_idle(self)) {
+            if let Some(node) = self.hosts[i].node.as_ref().filter(|_| !is_idle(self)) {
                 self.violations.push(format!(
                     "node {i} does not become idle: {} requests are under way, or \
                      it waits for something",
@@ -279,8 +279,8 @@ impl World {
     /// Checks that no node has maintenance left, such as tombstones to garbage-collect or corrupt
     /// keys to repair.
     fn check_no_maintenance_is_left(&mut self) {
-        for (i, slot) in self.slots.iter_mut().enumerate() {
-            let Some(node) = &mut slot.node else { continue };
+        for (i, host) in self.hosts.iter_mut().enumerate() {
+            let Some(node) = &mut host.node else { continue };
             let left = node.inspect().maintenance_left();
             if !left.is_empty() {
                 let why = format!("node {i} still has maintenance to do at rest: {left}");
@@ -292,8 +292,8 @@ impl World {
     /// Checks that each node knows how many keys it has, and that this is the number of entries in
     /// its Merkle trees.
     fn check_counts(&mut self) {
-        for (i, slot) in self.slots.iter().enumerate() {
-            let Some(node) = &slot.node else { continue };
+        for (i, host) in self.hosts.iter().enumerate() {
+            let Some(node) = &host.node else { continue };
             let (counted, stored) = (node.inspect().keys_held(), node.inspect().keys_stored());
             if counted.is_none() || counted != stored {
                 self.violations.push(format!(
@@ -309,8 +309,8 @@ impl World {
         if self.may_corrupt() {
             return;
         }
-        for (i, slot) in self.slots.iter().enumerate() {
-            let Some(node) = &slot.node else { continue };
+        for (i, host) in self.hosts.iter().enumerate() {
+            let Some(node) = &host.node else { continue };
             let entry = node
                 .inspect()
                 .buckets()
@@ -343,8 +343,9 @@ impl World {
 
     /// Whether rows of disks may be corrupted or lost in this run.
     pub(super) fn may_corrupt(&self) -> bool {
-        let is_corrupting = |a: &Accident| matches!(a, Accident::Corruption | Accident::RecordLoss);
-        self.possible_accidents.iter().any(is_corrupting)
+        let is_corrupting =
+            |a: &FaultKind| matches!(a, FaultKind::Corruption | FaultKind::RecordLoss);
+        self.possible_faults.iter().any(is_corrupting)
     }
 
     /// Checks that nodes find corruption only if a disk was corrupted. A read that fails once is
@@ -352,7 +353,7 @@ impl World {
     fn check_corruption_was_injected(&mut self) {
         let found = self
             .events
-            .get(&Event::CorruptionFound)
+            .get(&NodeEvent::CorruptionFound)
             .copied()
             .unwrap_or(0);
         if found > 0 && !self.may_corrupt() {
@@ -365,8 +366,8 @@ impl World {
     /// Checks that no hints are left. All target nodes are running, so all hints must have been
     /// handed off.
     fn check_hints_are_gone(&mut self) {
-        for (i, slot) in self.slots.iter().enumerate() {
-            let Some(node) = &slot.node else {
+        for (i, host) in self.hosts.iter().enumerate() {
+            let Some(node) = &host.node else {
                 continue;
             };
             let counted = node.pending_hints();
@@ -464,7 +465,7 @@ impl World {
 
     /// The bucket, the key and the replicas of each key of all workloads.
     pub(super) fn keys_with_replicas(&self) -> Vec<(String, String, Vec<usize>)> {
-        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         let mut buckets: Vec<BucketEntry> =
             nodes.flat_map(|node| node.inspect().buckets()).collect();
         buckets.sort();
@@ -483,7 +484,7 @@ impl World {
         let mut first: Option<(usize, Vec<Dot>)> = None;
         let (mut complete, mut lacking) = (None, None);
         for replica in replicas {
-            let Some(node) = &self.slots[replica].node else {
+            let Some(node) = &self.hosts[replica].node else {
                 continue;
             };
             let record = match node

@@ -43,7 +43,7 @@ impl World {
     /// they cannot continue without the others. Returns whether any node was removed.
     pub(super) fn lose_nodes(&mut self) -> bool {
         let layouts = self.layouts();
-        let nodes = || self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = || self.hosts.iter().filter_map(|host| host.node.as_ref());
         let is_dead = |id: NodeId| nodes().any(|node| node.layouts().is_dead(id));
         let members = layouts.iter().flat_map(Layout::nodes).map(|spec| spec.id);
         let members: BTreeSet<usize> = members
@@ -53,8 +53,8 @@ impl World {
         if members.is_empty() {
             return false;
         }
-        let most = (members.len() - 1).min(self.slots.len() - 3);
-        let all_run = self.slots.iter().all(|slot| slot.node.is_some());
+        let most = (members.len() - 1).min(self.hosts.len() - 3);
+        let all_run = self.hosts.iter().all(|host| host.node.is_some());
         if !all_run || !self.gone.is_empty() || most < 2 {
             return false;
         }
@@ -62,7 +62,7 @@ impl World {
         let members: Vec<usize> = members.into_iter().collect();
         let gone = members.choose_multiple(&mut self.rng, many);
         let gone: BTreeSet<usize> = gone.copied().collect();
-        let left: Vec<usize> = (0..self.slots.len())
+        let left: Vec<usize> = (0..self.hosts.len())
             .filter(|i| !gone.contains(i))
             .collect();
         if self.machines_of(&left) < usize::from(self.profile.copies) {
@@ -76,9 +76,9 @@ impl World {
             return false;
         }
         // The data of nodes that were declared dead is lost as well.
-        let dead = Vec::from_iter((0..self.slots.len()).filter(|i| is_dead(NodeId(*i as u64))));
+        let dead = Vec::from_iter((0..self.hosts.len()).filter(|i| is_dead(NodeId(*i as u64))));
         self.destroy_nodes(gone, &dead);
-        self.plan(FORCE_EVERY_US, Happening::Change);
+        self.schedule(FORCE_EVERY_US, Event::Change);
         true
     }
 
@@ -108,11 +108,11 @@ impl World {
 
     /// An operator asks a random remaining node to force a layout without the lost nodes.
     pub(super) fn force_layout(&mut self) {
-        let left: Vec<usize> = (0..self.slots.len())
+        let left: Vec<usize> = (0..self.hosts.len())
             .filter(|i| !self.gone.contains(i))
             .collect();
         let asked = *left.choose(&mut self.rng).expect("some nodes are left");
-        let Some(node) = &self.slots[asked].node else {
+        let Some(node) = &self.hosts[asked].node else {
             return;
         };
         let known = node.layouts();
@@ -136,7 +136,7 @@ impl World {
             level: None,
             alterations: Vec::new(),
         };
-        *self.accidents.entry("forced").or_default() += 1;
+        *self.counts.entry("forced").or_default() += 1;
         self.send_own_request(0, asked, Request::Apply(Box::new(apply)));
     }
 
@@ -151,7 +151,7 @@ impl World {
     /// A random node that is not permanently lost.
     pub(super) fn some_node(&mut self) -> usize {
         loop {
-            let node = self.rng.random_range(0..self.slots.len());
+            let node = self.rng.random_range(0..self.hosts.len());
             if !self.gone.contains(&node) {
                 return node;
             }

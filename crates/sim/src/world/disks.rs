@@ -5,7 +5,7 @@ use super::*;
 impl World {
     /// Lets a node's disk write and sync what is pending, unless the disk is busy.
     pub(super) fn plan_sync(&mut self, i: usize) {
-        let (pending, epoch) = (self.slots[i].disk.pending(), self.slots[i].epoch);
+        let (pending, epoch) = (self.hosts[i].disk.pending(), self.hosts[i].epoch);
         let committed = pending.last;
         let is_done = if self.faults.os_durability {
             committed == pending.durable_up_to.written
@@ -14,7 +14,7 @@ impl World {
             committed == pending.durable_up_to.synced
         };
         let hangs = self.faults.hanging_disk == Some(i);
-        if hangs || self.slots[i].syncing || self.slots[i].disk_failed || is_done {
+        if hangs || self.hosts[i].syncing || self.hosts[i].disk_failed || is_done {
             return;
         }
         if self.profile.mutant == Some(Mutant::AckBeforeSync) {
@@ -22,11 +22,11 @@ impl World {
                 written: committed,
                 synced: committed,
             };
-            self.slots[i].syncing = true;
+            self.hosts[i].syncing = true;
             let delay = self.sync_delay().max(self.faults.sync_us_min(i));
-            self.plan(
+            self.schedule(
                 delay,
-                Happening::DiskDone {
+                Event::DiskDone {
                     node: i,
                     epoch,
                     seq: committed,
@@ -35,13 +35,13 @@ impl World {
             self.input(i, Input::Durable(lie));
             return;
         }
-        self.slots[i].syncing = true;
+        self.hosts[i].syncing = true;
         let capacity = self.capacities.get_mut(i);
-        let delay = capacity.map_or(0, |of| of.write(&self.slots[i].disk))
+        let delay = capacity.map_or(0, |of| of.write(&self.hosts[i].disk))
             + self.sync_delay().max(self.faults.sync_us_min(i));
-        self.plan(
+        self.schedule(
             delay,
-            Happening::DiskDone {
+            Event::DiskDone {
                 node: i,
                 epoch,
                 seq: committed,
@@ -61,8 +61,8 @@ impl World {
         if self.running_epoch(i) != Some(epoch) {
             return;
         }
-        self.slots[i].syncing = false;
-        let disk = self.slots[i].disk.clone();
+        self.hosts[i].syncing = false;
+        let disk = self.hosts[i].disk.clone();
         self.note(b"disk", i, seq.0);
         let mut event = disk.write_up_to(seq);
         let is_requested = disk.pending().sync_requested > disk.pending().durable_up_to.synced;
@@ -83,11 +83,11 @@ impl World {
                 }
             }
             CommitEvent::DiskFailed(reason) => {
-                *self.accidents.entry("failed sync").or_default() += 1;
+                *self.counts.entry("failed sync").or_default() += 1;
                 self.input(i, Input::DiskFailed(reason));
                 let delay = self.rng.random_range(500_000..5_000_000);
-                self.slots[i].disk_failed = true;
-                self.plan(delay, Happening::ReplaceDisk { node: i, epoch });
+                self.hosts[i].disk_failed = true;
+                self.schedule(delay, Event::ReplaceDisk { node: i, epoch });
             }
         }
     }
@@ -95,14 +95,14 @@ impl World {
     /// Makes some of the node's next reads fail, if its disk has such a fault now. Returns how
     /// many.
     pub(super) fn begin_failing_reads(&mut self, i: usize) -> u32 {
-        let chance = self.slots[i].reads_fail;
+        let chance = self.hosts[i].reads_fail;
         if chance == 0.0 || !self.rng.random_bool(chance) {
             return 0;
         }
         // Either one read fails, or one read and all later ones.
         let count = [1, u32::MAX][self.rng.random_range(0..2)];
         let after = self.rng.random_range(0..10);
-        self.slots[i].disk.fail_reads(after, count);
+        self.hosts[i].disk.fail_reads(after, count);
         count
     }
 
@@ -111,9 +111,9 @@ impl World {
         if begun == 0 {
             return false;
         }
-        let has_failed = self.slots[i].disk.fail_reads(0, 0) < begun;
+        let has_failed = self.hosts[i].disk.fail_reads(0, 0) < begun;
         if has_failed {
-            *self.accidents.entry("failed read").or_default() += 1;
+            *self.counts.entry("failed read").or_default() += 1;
         }
         has_failed
     }

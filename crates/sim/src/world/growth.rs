@@ -34,8 +34,8 @@ pub struct Costs {
 impl World {
     /// See [`steady_costs`](crate::steady_costs).
     pub(crate) fn steady_costs(mut self) -> [Costs; 2] {
-        use Happening::{Ask, AskStatus, Begin, Return};
-        self.agenda
+        use Event::{Ask, AskStatus, Begin, Return};
+        self.queue
             .retain(|_, next| !matches!(**next, Ask { .. } | AskStatus | Begin(..) | Return(..)));
         // The nodes connect, and the first put creates the bucket.
         self.run_for(SETTLE_US);
@@ -43,11 +43,11 @@ impl World {
         self.run_for(SETTLE_US);
         let costs = [0, 2].map(|puts_per_second| {
             let (messages, syncs, seconds) = (self.messages, self.syncs, 10);
-            let node_seconds = self.slots.len() * seconds;
+            let node_seconds = self.hosts.len() * seconds;
             let duration_us = seconds as u64 * 1_000_000;
             for put in 0..puts_per_second * node_seconds {
                 let delay = self.rng.random_range(0..duration_us);
-                self.put_new_key(delay, put % self.slots.len());
+                self.put_new_key(delay, put % self.hosts.len());
             }
             self.run_for(duration_us);
             Costs {
@@ -74,8 +74,8 @@ impl World {
 
     /// Runs every stage without faults. Returns the stages and all violations.
     pub(crate) fn grow(mut self) -> (Vec<Stage>, Vec<String>) {
-        self.agenda
-            .retain(|_, happening| !matches!(**happening, Happening::Change));
+        self.queue
+            .retain(|_, event| !matches!(**event, Event::Change));
         let connected = self.stage("all nodes are connected", |world| world.network.is_whole());
         // Write some data, so that the new nodes have something to fetch.
         self.run_faults();
@@ -87,7 +87,7 @@ impl World {
         self.run_for(SETTLE_US);
         let version = self.settled_layout.version() + 1;
         let regions = self.profile.regions;
-        let nodes = (0..self.slots.len())
+        let nodes = (0..self.hosts.len())
             .map(|i| Self::spec(i, 1, regions, self.machines))
             .collect();
         let apply = ApplyLayout {
@@ -108,7 +108,7 @@ impl World {
         let converged = self.stage("the replicas have converged", |world| world.has_converged());
         let differences = self.all_differences();
         self.violations.extend(differences);
-        let nodes = self.slots.iter_mut().filter_map(|slot| slot.node.as_mut());
+        let nodes = self.hosts.iter_mut().filter_map(|host| host.node.as_mut());
         self.violations.extend(
             nodes
                 .map(|node| node.inspect().maintenance_left())

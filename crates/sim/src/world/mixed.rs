@@ -35,16 +35,16 @@ pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
 }
 
 /// Makes slow links and lost disks more frequent than in the other profiles.
-pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut Faults) {
-    use Accident::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut FaultModel) {
+    use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
     let mut rng = stream(seed, 92);
     if profile.regions > 1 && rng.random_bool(0.3) {
         faults.slow_link_delay_us = SLOW_RECORDS_US;
     }
     // A seed has at most one kind of data loss.
-    let is_other_loss = |one: &Accident| matches!(one, Corruption | LoseUnsyncedData | RecordLoss);
-    if !faults.is_none() && !faults.accidents.iter().any(is_other_loss) && rng.random_bool(0.5) {
-        faults.accidents.extend([Rollback; 4]);
+    let is_other_loss = |one: &FaultKind| matches!(one, Corruption | LoseUnsyncedData | RecordLoss);
+    if !faults.is_none() && !faults.kinds.iter().any(is_other_loss) && rng.random_bool(0.5) {
+        faults.kinds.extend([Rollback; 4]);
     }
 }
 
@@ -65,7 +65,7 @@ impl World {
         if !self.profile.mixed {
             return Vec::new();
         }
-        let has = |name: &str| self.accidents.get(name).is_some_and(|count| *count > 0);
+        let has = |name: &str| self.counts.get(name).is_some_and(|count| *count > 0);
         let has_regions = self.profile.regions > 1;
         let is_altered = self
             .replica_sets()

@@ -1,6 +1,5 @@
 //! A cluster of production nodes, its network, its disks and its clients, all driven from one seed.
 
-mod accidents;
 mod alterations;
 mod capacity;
 mod changes;
@@ -11,6 +10,7 @@ mod convergence;
 mod disaster;
 mod disks;
 pub(crate) mod growth;
+mod injection;
 mod mixed;
 mod mutants;
 mod nodes;
@@ -31,8 +31,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::{ContextKey, Dot, DotSet, Expiry, Record};
 use quorate_node::{
-    BucketDefaults, Caller, Config, Event, HostStats, Input, LEVELS, Levels, Limits, LossCause,
-    Node, Output, Overwrite, RequestLogConfig, Time, newest_level,
+    BucketDefaults, Caller, Config, Event as NodeEvent, HostStats, Input, LEVELS, Levels, Limits,
+    LossCause, Node, Output, Overwrite, RequestLogConfig, Time, newest_level,
 };
 use quorate_notify::Backlogs;
 use quorate_protocol::{
@@ -51,11 +51,11 @@ use self::workloads::{
     Need, NodeAnswer, Workload, crdt, expiring, lifecycle, of_kind, reading, set_bucket,
 };
 use crate::clients::{BUCKET, Client, Mix, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX};
-use crate::faults::{Accident, Faults, HICCUP_US_MAX, LATE_MERGE_US_MAX};
+use crate::faults::{FaultKind, FaultModel, LATE_MERGE_US_MAX, REGION_PAUSE_US_MAX};
 use crate::focus::Focus;
 use crate::history::{Kind, Operation};
 use crate::losses::Loss;
-use crate::network::{Network, Noticed};
+use crate::network::{ConnectionChange, Network};
 use crate::profile::{Mutant, Profile};
 
 /// How often each node's transport checks its connections.
@@ -94,7 +94,7 @@ const STEPS_MAX: u64 = 20_000_000;
 
 /// An event of the simulation. Events with an epoch concern only that run of the node. They are
 /// dropped if the node has restarted since.
-enum Happening {
+enum Event {
     Deliver {
         from: usize,
         to: usize,
@@ -136,7 +136,7 @@ enum Happening {
     /// The CPU of a node has finished an event.
     CpuFree(usize),
     CheckConnections,
-    Accident,
+    Fault,
     /// A crashed node starts.
     Start(usize),
     /// An operator replaces the disk of a node that stopped acknowledging writes after a disk
@@ -171,7 +171,7 @@ enum Happening {
 }
 
 /// A node of the cluster: its process, its disk and its clock.
-struct Slot {
+struct Host {
     /// The running process, if there is one.
     node: Option<Node>,
     /// The notifications of this process. Answers go to caller ids.
@@ -183,7 +183,7 @@ struct Slot {
     epoch: u64,
     paused: bool,
     /// The events that arrived during the pause.
-    missed: Vec<Happening>,
+    missed: Vec<Event>,
     /// Whether the disk is busy.
     syncing: bool,
     /// Whether the disk has failed since the node started.
@@ -220,20 +220,20 @@ pub(crate) struct World {
     sequence: u64,
     /// The planned events, by time, and by the order of planning within the same moment. They are
     /// boxed, because the map moves its entries.
-    agenda: BTreeMap<(u64, u64), Box<Happening>>,
-    slots: Vec<Slot>,
+    queue: BTreeMap<(u64, u64), Box<Event>>,
+    hosts: Vec<Host>,
     /// One for each node, if work has a cost.
     capacities: Vec<capacity::Capacity>,
     network: Network,
-    faults: Faults,
+    faults: FaultModel,
     /// Whether this seed has no faults, so that every message arrives soon.
     is_calm: bool,
     /// Whether a read before a write may fail, or take so long that the write goes on without it.
     reads_may_fail: bool,
-    /// The node that the last hiccup has spared, and when the others have recovered from it.
-    hiccup: Option<(usize, u64)>,
-    /// The accidents that may happen in this seed. After healing, `faults` has none.
-    possible_accidents: Vec<Accident>,
+    /// The node that the last region pause has spared, and when the others have recovered from it.
+    region_pause: Option<(usize, u64)>,
+    /// The faults that may happen in this seed. After healing, `faults` has none.
+    possible_faults: Vec<FaultKind>,
     profile: Profile,
     /// The layout with which the cluster was founded.
     first_layout: Layout,
@@ -251,14 +251,14 @@ pub(crate) struct World {
     unaware_dead: BTreeSet<usize>,
     /// When such a node last heard of it. 0 if none has.
     heard_dead_at: u64,
-    /// The node that the operator has restarted last, in the profile `handovers`.
+    /// The node that the operator has restarted last, in the profile `restarts`.
     restarted: Option<usize>,
     /// When an operator last tried to change the layout.
     applied_at: u64,
     /// The nodes that do not start: they are permanently lost, removed, or not admitted yet.
     gone: BTreeSet<usize>,
     /// The node whose disk was replaced last.
-    replaced: Option<lifecycle::Replaced>,
+    replaced: Option<lifecycle::DiskReplacement>,
     /// In the profile `lifecycle`, requests that begin from this time on meet only planned changes.
     calm_from: u64,
     /// The time at which these nodes were lost, and the keys that were lost with them.
@@ -300,8 +300,8 @@ pub(crate) struct World {
     /// The nodes that have ever lost data from their disks.
     lost_disks: BTreeSet<usize>,
     pub(crate) violations: Vec<String>,
-    pub(crate) events: BTreeMap<Event, u64>,
-    pub(crate) accidents: BTreeMap<&'static str, u64>,
+    pub(crate) events: BTreeMap<NodeEvent, u64>,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
     pub(crate) trace: blake3::Hasher,
     steps: u64,
     /// The number of messages that nodes have sent, including those to themselves.
@@ -348,7 +348,7 @@ impl World {
             ..LayoutSpec::new(newest_level(LEVELS), (0..nodes).map(spec).collect())
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
-        let mut faults = Faults::draw(profile, &mut rng);
+        let mut faults = FaultModel::draw(profile, &mut rng);
         if profile.mixed {
             mixed::add_faults(seed, profile, &mut faults);
         }
@@ -359,7 +359,7 @@ impl World {
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
         // A slow disk is a fault: its replica refuses reads, and fallbacks take its place.
         let has_fixed_faults =
-            profile.focus.is_some() || profile.overload || profile.hiccups || profile.home_moves;
+            profile.focus.is_some() || profile.overload || profile.pauses || profile.home_moves;
         let cold_reads = cold_reads.filter(|_| !has_fixed_faults && !profile.degraded);
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         if profile.overload {
@@ -373,7 +373,7 @@ impl World {
             None if profile.linearizable || profile.home_moves => Mix::default(),
             None => Mix::draw(profile, seed, &layout, &mut rng),
         };
-        if profile.hiccups {
+        if profile.pauses {
             mix.use_local_quorums();
         }
         if is_calm && mix.has_groups {
@@ -389,9 +389,9 @@ impl World {
         let repairs_max = [1, 64][rng.random_range(0..2)];
         // In some seeds, a few writes are already too many for a disk that is busy.
         let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
-        // Handovers and sloppy quorums are exact only while the replicas accept all writes.
+        // Ownership transfers and sloppy quorums are exact only while replicas accept all writes.
         let disk_backlog_bytes_max =
-            if profile.restarts || profile.hiccups || profile.cuts || profile.degraded {
+            if profile.restarts || profile.pauses || profile.cuts || profile.degraded {
                 usize::MAX
             } else {
                 disk_backlog_bytes_max
@@ -403,15 +403,12 @@ impl World {
         } else {
             1 << 30
         };
-        let loses = |accident: &Accident| {
-            use Accident::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
-            matches!(
-                accident,
-                Corruption | LoseUnsyncedData | RecordLoss | Rollback
-            )
+        let loses = |fault: &FaultKind| {
+            use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+            matches!(fault, Corruption | LoseUnsyncedData | RecordLoss | Rollback)
         };
         let may_declare_dead =
-            profile.changes && !profile.restarts && !faults.accidents.iter().any(loses);
+            profile.changes && !profile.restarts && !faults.kinds.iter().any(loses);
         let change_gap_us = if profile.changes {
             rng.random_range(1_000_000..10_000_000)
         } else {
@@ -420,8 +417,8 @@ impl World {
         let mut world = World {
             now: 0,
             sequence: 0,
-            agenda: BTreeMap::new(),
-            slots: Vec::new(),
+            queue: BTreeMap::new(),
+            hosts: Vec::new(),
             capacities: (0..nodes)
                 .filter(|_| profile.overload)
                 .map(|_| Default::default())
@@ -429,8 +426,8 @@ impl World {
             network: Network::new(nodes),
             is_calm,
             reads_may_fail,
-            hiccup: None,
-            possible_accidents: faults.accidents.clone(),
+            region_pause: None,
+            possible_faults: faults.kinds.clone(),
             faults,
             profile: profile.clone(),
             first_layout: layout.clone(),
@@ -473,7 +470,7 @@ impl World {
             lost_disks: BTreeSet::new(),
             violations: Vec::new(),
             events: BTreeMap::new(),
-            accidents: BTreeMap::new(),
+            counts: BTreeMap::new(),
             trace: blake3::Hasher::new(),
             steps: 0,
             messages: 0,
@@ -516,7 +513,7 @@ impl World {
             world.rng.fill_bytes(&mut seed);
             let most = (SKEW_US / 2_000) as i64;
             let offset_ms = world.rng.random_range(-most..=most);
-            world.slots.push(Slot {
+            world.hosts.push(Host {
                 node: None,
                 backlogs: notify::new_backlogs(i, 0),
                 disk: MemoryDisk::new(),
@@ -539,20 +536,20 @@ impl World {
             });
             world.start(i);
         }
-        world.plan(CONNECTION_CHECK_US, Happening::CheckConnections);
-        world.plan(STATUS_US, Happening::AskStatus);
-        world.plan(HOST_STATS_US, Happening::HostStats);
+        world.schedule(CONNECTION_CHECK_US, Event::CheckConnections);
+        world.schedule(STATUS_US, Event::AskStatus);
+        world.schedule(HOST_STATS_US, Event::HostStats);
         world.with_each_workload(|workload, world| workload.start(world));
-        world.plan_accident();
+        world.schedule_fault();
         world.plan_change();
         world.plan_update();
         if profile.restarts {
-            world.plan(1_000_000, Happening::Restart);
+            world.schedule(1_000_000, Event::Restart);
         }
         world
     }
 
-    /// The first phase: clients work, and accidents happen.
+    /// The first phase: clients work, and faults happen.
     pub(crate) fn run_faults(&mut self) {
         if self.profile.overload {
             return self.run_for(workloads::flood::faults_us(&self.profile));
@@ -594,21 +591,21 @@ impl World {
 
     /// Counts an event for the report.
     fn count(&mut self, what: &'static str) {
-        *self.accidents.entry(what).or_default() += 1;
+        *self.counts.entry(what).or_default() += 1;
     }
 
     // ---- The event queue ----
 
-    fn plan(&mut self, delay: u64, happening: Happening) {
+    fn schedule(&mut self, delay: u64, event: Event) {
         self.sequence += 1;
         let at = self.now.saturating_add(delay);
-        self.agenda.insert((at, self.sequence), Box::new(happening));
+        self.queue.insert((at, self.sequence), Box::new(event));
     }
 
     fn run_for(&mut self, duration: u64) {
         let until = self.now + duration;
         while self
-            .agenda
+            .queue
             .first_key_value()
             .is_some_and(|((at, _), _)| *at <= until)
         {
@@ -636,45 +633,43 @@ impl World {
             }
             return false;
         }
-        let Some(((at, _), happening)) = self.agenda.pop_first() else {
+        let Some(((at, _), event)) = self.queue.pop_first() else {
             return false;
         };
         self.now = at;
-        self.happen(*happening);
+        self.dispatch(*event);
         true
     }
 
-    fn happen(&mut self, happening: Happening) {
+    fn dispatch(&mut self, event: Event) {
         // Events for a paused node wait until it continues.
-        let concerns = match &happening {
-            Happening::Deliver { to, .. } => Some(*to),
-            Happening::Ask { node, .. } | Happening::Leave(node, ..) | Happening::CpuFree(node) => {
-                Some(*node)
-            }
-            Happening::DiskDone { node, .. }
-            | Happening::Prefetched { node, .. }
-            | Happening::Wake { node, .. }
-            | Happening::Drained(restarts::Stop { node, .. })
-            | Happening::DiskHasRoom { node, .. } => Some(*node),
+        let concerns = match &event {
+            Event::Deliver { to, .. } => Some(*to),
+            Event::Ask { node, .. } | Event::Leave(node, ..) | Event::CpuFree(node) => Some(*node),
+            Event::DiskDone { node, .. }
+            | Event::Prefetched { node, .. }
+            | Event::Wake { node, .. }
+            | Event::Drained(restarts::Stop { node, .. })
+            | Event::DiskHasRoom { node, .. } => Some(*node),
             _ => None,
         };
         match concerns {
-            Some(node) if self.slots[node].paused => self.slots[node].missed.push(happening),
-            Some(node) => self.wait_for_cpu(node, happening),
-            None => self.execute(happening),
+            Some(node) if self.hosts[node].paused => self.hosts[node].missed.push(event),
+            Some(node) => self.wait_for_cpu(node, event),
+            None => self.execute(event),
         }
     }
 
-    fn execute(&mut self, happening: Happening) {
-        match happening {
-            Happening::CpuFree(node) => self.on_cpu_free(node),
-            Happening::Deliver {
+    fn execute(&mut self, event: Event) {
+        match event {
+            Event::CpuFree(node) => self.on_cpu_free(node),
+            Event::Deliver {
                 from,
                 to,
                 epoch,
                 message,
             } => self.deliver(from, to, epoch, message),
-            Happening::Ask {
+            Event::Ask {
                 node,
                 epoch,
                 caller,
@@ -693,26 +688,26 @@ impl World {
                     self.ask_node(node, caller, header, request);
                 }
             }
-            Happening::Leave(node, epoch, caller) => self.leave(node, epoch, caller),
-            Happening::Begin(callers, client) => {
+            Event::Leave(node, epoch, caller) => self.leave(node, epoch, caller),
+            Event::Begin(callers, client) => {
                 self.with_workload(callers, |workload, world| workload.begin(world, client));
             }
-            Happening::Return(caller, answer) => {
+            Event::Return(caller, answer) => {
                 self.with_workload(caller, |of, world| of.on_return(world, caller, answer));
             }
-            Happening::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
-            Happening::Prefetched {
+            Event::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
+            Event::Prefetched {
                 node,
                 epoch,
                 ticket,
             } => self.prefetched(node, epoch, ticket),
-            Happening::Wake { node, epoch } => {
+            Event::Wake { node, epoch } => {
                 if self.running_epoch(node) == Some(epoch) {
-                    let slot = &mut self.slots[node];
-                    slot.wakes = slot.wakes.split_off(&(self.now + 1));
+                    let host = &mut self.hosts[node];
+                    host.wakes = host.wakes.split_off(&(self.now + 1));
                     // Wake the node only if it still wants to be woken now. It may have changed
                     // that time since.
-                    let wake_at = slot.node.as_ref().and_then(Node::wake_at);
+                    let wake_at = host.node.as_ref().and_then(Node::wake_at);
                     if wake_at.is_some_and(|at| at.0 <= self.now) {
                         self.input(node, Input::Wake);
                     } else {
@@ -720,50 +715,50 @@ impl World {
                     }
                 }
             }
-            Happening::CheckConnections => self.check_connections(),
-            Happening::Accident => {
+            Event::CheckConnections => self.check_connections(),
+            Event::Fault => {
                 if !self.healing {
-                    self.accident();
-                    self.plan_accident();
+                    self.inject_fault();
+                    self.schedule_fault();
                 }
             }
-            Happening::Change => {
+            Event::Change => {
                 if !self.healing {
                     self.change();
                 }
             }
-            Happening::Update => {
+            Event::Update => {
                 if !self.healing {
                     self.update();
                 }
             }
-            Happening::Start(node) => {
-                if self.slots[node].node.is_none() {
+            Event::Start(node) => {
+                if self.hosts[node].node.is_none() {
                     self.start(node);
                 }
             }
-            Happening::ReplaceDisk { node, epoch } => {
+            Event::ReplaceDisk { node, epoch } => {
                 if self.running_epoch(node) == Some(epoch) {
                     self.crash(node, !self.faults.os_durability);
                     self.start(node);
                 }
             }
-            Happening::Resume(node) => self.resume(node),
-            Happening::Heal => self.network.heal(),
-            Happening::DiskHasRoom { node, epoch } => {
+            Event::Resume(node) => self.resume(node),
+            Event::Heal => self.network.heal(),
+            Event::DiskHasRoom { node, epoch } => {
                 if self.running_epoch(node) == Some(epoch) {
                     self.fill_disk(node, false);
                 }
             }
-            Happening::Readable(node) => self.slots[node].reads_fail = 0.0,
-            Happening::Drained(stop) => self.stop_if_drained(stop),
-            Happening::Restart => self.restart_next(),
-            Happening::AskStatus => {
+            Event::Readable(node) => self.hosts[node].reads_fail = 0.0,
+            Event::Drained(stop) => self.stop_if_drained(stop),
+            Event::Restart => self.restart_next(),
+            Event::AskStatus => {
                 self.check_overwrites();
                 self.ask_status();
             }
-            Happening::HostStats => self.send_host_stats_to_all(),
-            Happening::SetClock(node) => self.set_jump(node, 0),
+            Event::HostStats => self.send_host_stats_to_all(),
+            Event::SetClock(node) => self.set_jump(node, 0),
         }
     }
 

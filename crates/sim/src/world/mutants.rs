@@ -151,28 +151,28 @@ fn keep_stale_header(batch: &mut Batch) {
 impl World {
     /// Applies the defects that concern the disk of a node that is about to start.
     pub(super) fn mutate_disk(&mut self, i: usize) {
-        let slot = &mut self.slots[i];
+        let host = &mut self.hosts[i];
         match self.profile.mutant {
             Some(Mutant::LosePages) => {
-                let rows = slot.disk.keys(Family::Vnodes);
+                let rows = host.disk.keys(Family::Vnodes);
                 for row in rows.iter().filter(|row| !row.ends_with(FIRST_PAGE)) {
-                    slot.disk.lose(Family::Vnodes, row);
+                    host.disk.lose(Family::Vnodes, row);
                 }
             }
-            Some(Mutant::DeleteWholePartition) => slot.disk.mutate_commits(delete_whole_partition),
-            Some(Mutant::LoseOtherLeaves) => slot.disk.mutate_commits(lose_other_leaves),
-            Some(Mutant::KeepDroppedLeaves) => slot.disk.mutate_commits(keep_dropped_leaves),
-            Some(Mutant::KeepErasedRecords) => slot.disk.mutate_commits(keep_erased_records),
-            Some(Mutant::MarkAllSelfContained) => slot.disk.mutate_commits(mark_all_self_contained),
-            Some(Mutant::KeepStaleHeader) => slot.disk.mutate_commits(keep_stale_header),
+            Some(Mutant::DeleteWholePartition) => host.disk.mutate_commits(delete_whole_partition),
+            Some(Mutant::LoseOtherLeaves) => host.disk.mutate_commits(lose_other_leaves),
+            Some(Mutant::KeepDroppedLeaves) => host.disk.mutate_commits(keep_dropped_leaves),
+            Some(Mutant::KeepErasedRecords) => host.disk.mutate_commits(keep_erased_records),
+            Some(Mutant::MarkAllSelfContained) => host.disk.mutate_commits(mark_all_self_contained),
+            Some(Mutant::KeepStaleHeader) => host.disk.mutate_commits(keep_stale_header),
             Some(Mutant::TrustOldSums) => {
-                let mut storage = slot.disk.open();
-                if slot.first_sums.is_empty() {
+                let mut storage = host.disk.open();
+                if host.first_sums.is_empty() {
                     let rows = storage.scan(Family::Meta, b"sums", Some(b"sumt"), usize::MAX);
-                    slot.first_sums = rows.unwrap_or_default();
+                    host.first_sums = rows.unwrap_or_default();
                 }
                 let mut batch = Batch::new();
-                for (key, value) in slot.first_sums.clone() {
+                for (key, value) in host.first_sums.clone() {
                     batch.put(Family::Meta, key, value);
                 }
                 storage.commit(batch, DurabilityLevel::Synced);
@@ -368,13 +368,13 @@ impl World {
                 is_hint.then_some(MERGED)
             }
             (Mutant::WriteNewAlone, ReplicaRequest::Merge(merge)) => {
-                let known = self.slots[to].node.as_ref()?.layouts();
+                let known = self.hosts[to].node.as_ref()?.layouts();
                 let replicas = self.replicas_in(known.newest(), merge.vnode.partition);
                 let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
                 (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
             }
             (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
-                let known = self.slots[to].node.as_ref()?.layouts();
+                let known = self.hosts[to].node.as_ref()?.layouts();
                 let home = |layout: &Layout| layout.replication(&self.default_set()).home;
                 // A relay would also keep the write from replicas that the owner waits for.
                 let is_awaited = !merge.route.quiet && merge.route.pass_on.is_empty();
@@ -415,7 +415,7 @@ impl World {
         header: &mut Header,
         request: &mut ReplicaRequest,
     ) {
-        let Some(known) = self.slots[to].node.as_ref().map(Node::layouts) else {
+        let Some(known) = self.hosts[to].node.as_ref().map(Node::layouts) else {
             return;
         };
         match (mutant, request) {
@@ -502,7 +502,7 @@ impl World {
     /// The record of a key that a node has now.
     fn stored_by(&self, i: usize, key: &[u8]) -> Option<Record> {
         let key = std::str::from_utf8(key).ok()?;
-        let stored = self.slots[i].node.as_ref()?.inspect().stored(BUCKET, key)?;
+        let stored = self.hosts[i].node.as_ref()?.inspect().stored(BUCKET, key)?;
         Record::decode(&stored).ok()
     }
 
@@ -561,13 +561,13 @@ impl World {
     /// Lets the repair of a node's corrupt records overwrite later writes to their keys. For this,
     /// it corrupts these records again just before the node gets the records of another replica.
     fn overwrite_corrupt_records(&mut self, i: usize) {
-        let slot = &self.slots[i];
-        let Some(node) = &slot.node else { return };
+        let host = &self.hosts[i];
+        let Some(node) = &host.node else { return };
         let mut keys = self.mix.keys.iter();
-        let rows = slot.disk.keys(Family::Records);
+        let rows = host.disk.keys(Family::Records);
         while let Some(key) = keys.find(|key| node.inspect().has_corrupt_record(BUCKET, key)) {
             for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {
-                slot.disk.corrupt(Family::Records, row);
+                host.disk.corrupt(Family::Records, row);
             }
         }
     }

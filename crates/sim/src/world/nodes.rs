@@ -11,7 +11,7 @@ const READ_BYTES_MAX: u64 = 64 * 1024;
 /// after a timeout. Each may then read its record, which has about this size.
 const FLOOD_RECORD_BYTES: u64 = 256;
 
-impl Slot {
+impl Host {
     pub(super) fn monitors(&self, peer: usize) -> bool {
         let node = self.node.as_ref();
         node.is_some_and(|node| node.monitored().contains(&NodeId(peer as u64)))
@@ -21,13 +21,13 @@ impl Slot {
 impl World {
     /// The epoch of a node, if the node is running.
     pub(super) fn running_epoch(&self, node: usize) -> Option<u64> {
-        let slot = &self.slots[node];
-        slot.node.as_ref().map(|_| slot.epoch)
+        let host = &self.hosts[node];
+        host.node.as_ref().map(|_| host.epoch)
     }
 
-    /// The nodes that accidents may hit. In `lifecycle`, most slots have no node.
+    /// The nodes that faults may hit. In `lifecycle`, most hosts have no node.
     pub(super) fn installed(&self) -> Vec<usize> {
-        let all = 0..self.slots.len();
+        let all = 0..self.hosts.len();
         all.filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
             .collect()
     }
@@ -45,7 +45,7 @@ impl World {
     /// Whether a node has the directory that `quorate init` created.
     fn is_founder(&self, i: usize) -> bool {
         let is_original =
-            !self.slots[i].is_replaced || self.profile.mutant == Some(Mutant::FoundAgain);
+            !self.hosts[i].is_replaced || self.profile.mutant == Some(Mutant::FoundAgain);
         is_original && self.first_layout.node(NodeId(i as u64)).is_some()
     }
 
@@ -66,19 +66,19 @@ impl World {
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
         if self.profile.mutant == Some(Mutant::ReuseCounter) {
-            seed = self.slots[i].seed;
+            seed = self.hosts[i].seed;
         }
         self.mutate_disk(i);
         let config = self.config(i);
-        let storage = self.slots[i].disk.open();
+        let storage = self.hosts[i].disk.open();
         let reads_fail = self.begin_failing_reads(i);
         let node = Node::new(config, self.configured_layout(), Box::new(storage), seed);
         let mut node = match node {
             Err(_) if self.end_failing_reads(i, reads_fail) => {
                 // The node's process ends, and is started again later.
-                self.slots[i].disk.kill();
+                self.hosts[i].disk.kill();
                 let delay = self.rng.random_range(10_000..1_000_000);
-                self.plan(delay, Happening::Start(i));
+                self.schedule(delay, Event::Start(i));
                 return;
             }
             node => node.expect("a valid node"),
@@ -89,15 +89,15 @@ impl World {
         });
         self.end_failing_reads(i, reads_fail);
         self.check_stored_sums(i, &node);
-        let slot = &mut self.slots[i];
-        slot.node = Some(node);
-        slot.loss = None;
-        slot.epoch += 1;
-        slot.backlogs = notify::new_backlogs(i, slot.epoch);
-        slot.syncing = false;
-        slot.disk_failed = false;
-        slot.wakes.clear();
-        slot.full = false;
+        let host = &mut self.hosts[i];
+        host.node = Some(node);
+        host.loss = None;
+        host.epoch += 1;
+        host.backlogs = notify::new_backlogs(i, host.epoch);
+        host.syncing = false;
+        host.disk_failed = false;
+        host.wakes.clear();
+        host.full = false;
         self.network.forget(i);
         self.note(b"start", i, 0);
         self.send_host_stats(i);
@@ -108,10 +108,10 @@ impl World {
         let timeout_max = Duration::from_millis(TIMEOUT_MS_MAX.into());
         // In a long seed, frequent maintenance would take most of the time.
         let is_long = self.ttl_skew_us > SKEW_US;
-        let variant = usize::from(self.slots[i].seed[0]);
+        let variant = usize::from(self.hosts[i].seed[0]);
         let mut config = Config {
             me: NodeId(i as u64),
-            levels: self.slots[i].levels,
+            levels: self.hosts[i].levels,
             secret: ContextKey::new(&SECRET),
             defaults: BucketDefaults {
                 n: self.profile.copies,
@@ -174,7 +174,7 @@ impl World {
             },
             maintenance: true,
             is_founder: self.is_founder(i),
-            loss: self.slots[i].loss,
+            loss: self.hosts[i].loss,
         };
         if self.profile.default_limits {
             config.limits = Limits::default();
@@ -188,7 +188,7 @@ impl World {
         // Late merges are dangerous mostly for tombstones that do not travel with their values.
         let has_late_merges = self.profile.focus == Some(Focus::LateMerges);
         let seeds_in_eight = if has_late_merges { 6 } else { 1 };
-        if self.slots[0].seed[2] % 8 < seeds_in_eight {
+        if self.hosts[0].seed[2] % 8 < seeds_in_eight {
             return 0;
         }
         // The tombstones of one actor take about 20 bytes.
@@ -196,20 +196,20 @@ impl World {
     }
 
     pub(super) fn input(&mut self, i: usize, input: Input) {
-        if self.slots[i].node.is_none() {
+        if self.hosts[i].node.is_none() {
             return;
         }
         let notifies = self.may_notify(&input);
         let reads_fail = self.begin_failing_reads(i);
         let (cold_before, tickets) = (
             self.begin_cold_reads(i, &input),
-            self.slots[i].disk.pending_tickets(),
+            self.hosts[i].disk.pending_tickets(),
         );
-        let slot = &mut self.slots[i];
-        let Some(node) = slot.node.as_mut() else {
+        let host = &mut self.hosts[i];
+        let Some(node) = host.node.as_mut() else {
             return;
         };
-        let before = slot.disk.read_bytes();
+        let before = host.disk.read_bytes();
         let mut out = Vec::new();
         let (cost, is_wake) = (capacity::cost_of(&input), matches!(input, Input::Wake));
         let is_flooded = self.profile.overload && self.profile.faults;
@@ -222,10 +222,10 @@ impl World {
             }
         } else {
             // During the faults, a quarter of the nodes give background work only its floors.
-            let is_congested = slot.seed[1] < 64 && !self.healing && !self.faults.is_none();
+            let is_congested = host.seed[1] < 64 && !self.healing && !self.faults.is_none();
             node.note_queueing_delay(Duration::from_secs(is_congested.into()));
         }
-        let read_bytes = (slot.disk.read_bytes() - before).saturating_sub(allowance);
+        let read_bytes = (host.disk.read_bytes() - before).saturating_sub(allowance);
         self.most_read = self.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
         self.end_cold_reads(i, cold_before, &tickets);
@@ -238,17 +238,17 @@ impl World {
     }
 
     pub(super) fn after_input(&mut self, i: usize) {
-        let slot = &mut self.slots[i];
-        let Some(node) = &slot.node else {
+        let host = &mut self.hosts[i];
+        let Some(node) = &host.node else {
             return;
         };
         if let Some(Time(at)) = node.wake_at()
-            && slot.wakes.first().is_none_or(|planned| at < *planned)
+            && host.wakes.first().is_none_or(|planned| at < *planned)
         {
-            slot.wakes.insert(at);
-            let epoch = slot.epoch;
+            host.wakes.insert(at);
+            let epoch = host.epoch;
             let delay = at.saturating_sub(self.now);
-            self.plan(delay, Happening::Wake { node: i, epoch });
+            self.schedule(delay, Event::Wake { node: i, epoch });
         }
         self.plan_sync(i);
         self.note_dead(i);
@@ -282,7 +282,7 @@ impl World {
             Output::Overwrite(overwrite) => self.on_overwrite(&overwrite),
             Output::Changed(bucket, key) => {
                 let now = self.elapsed();
-                self.slots[i].backlogs.changed(now, &bucket, key);
+                self.hosts[i].backlogs.changed(now, &bucket, key);
             }
             Output::LimitReached(..) => {}
             // The simulator does not ask for these.

@@ -20,15 +20,15 @@ impl World {
     /// Sends the answers that a node's backlogs have, and tells the node which buckets have
     /// listeners.
     pub(super) fn answer_notify_requests(&mut self, i: usize) {
-        let (now, slot) = (self.elapsed(), &mut self.slots[i]);
-        let Some(node) = slot.node.as_mut().filter(|_| !slot.paused) else {
+        let (now, host) = (self.elapsed(), &mut self.hosts[i]);
+        let Some(node) = host.node.as_mut().filter(|_| !host.paused) else {
             return;
         };
         let version = node.described_layout().version();
-        let answers = slot
+        let answers = host
             .backlogs
             .answers(now, version, |b| node.generation_of(b));
-        if let Some(buckets) = slot.backlogs.take_listened() {
+        if let Some(buckets) = host.backlogs.take_listened() {
             node.listen_to(buckets);
         }
         for (caller, answer) in answers {

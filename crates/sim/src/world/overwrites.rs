@@ -47,9 +47,9 @@ impl World {
     /// Checks the synced records of all disks. The header in a leaf must be that of its record, and
     /// no record may have the truncated value of a header.
     fn check_headers(&mut self) {
-        for i in 0..self.slots.len() {
+        for i in 0..self.hosts.len() {
             // Reads from a copy do not change the cache of the disk.
-            let disk = self.slots[i].disk.copy();
+            let disk = self.hosts[i].disk.copy();
             let storage = disk.open();
             for leaf in disk.keys(Family::Trees) {
                 let row = record_row_of(&leaf);
@@ -95,7 +95,7 @@ impl World {
             ("sole value that awaits a purge", awaits_purge),
         ] {
             if is_so {
-                *self.accidents.entry(name).or_default() += 1;
+                *self.counts.entry(name).or_default() += 1;
             }
         }
     }
@@ -103,8 +103,8 @@ impl World {
     /// Checks the self-contained records of all keys (rule R14). No garbage collection spreads
     /// their tombstones. So each replica with the same value must reject what they remove.
     fn check_self_contained_records(&mut self) {
-        let slots = self.slots.iter().enumerate();
-        let nodes = slots.map(|(i, slot)| slot.node.as_ref().map(|_| self.peek(i, &slot.disk)));
+        let hosts = self.hosts.iter().enumerate();
+        let nodes = hosts.map(|(i, host)| host.node.as_ref().map(|_| self.peek(i, &host.disk)));
         let nodes: Vec<Option<Node>> = nodes.collect();
         for (bucket, key, replicas) in self.keys_with_replicas() {
             // The tombstones of a lost record are lost with it.

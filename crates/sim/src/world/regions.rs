@@ -57,7 +57,7 @@ impl World {
     /// All nodes on the machine of this node.
     pub(super) fn on_machine_of(&self, node: usize) -> Vec<usize> {
         let first = |node| first_on_machine(node, self.profile.regions, self.machines);
-        let all = 0..self.slots.len();
+        let all = 0..self.hosts.len();
         all.filter(|other| first(*other) == first(node)).collect()
     }
 
@@ -111,7 +111,7 @@ impl World {
     pub(super) fn one_region(&mut self) -> Vec<bool> {
         let regions = self.profile.regions;
         let cut_off = self.rng.random_range(0..regions);
-        (0..self.slots.len())
+        (0..self.hosts.len())
             .map(|i| i % regions == cut_off)
             .collect()
     }

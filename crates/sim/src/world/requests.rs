@@ -126,14 +126,14 @@ impl World {
         header: Header,
         request: Request,
     ) {
-        let ask = Happening::Ask {
+        let ask = Event::Ask {
             node,
-            epoch: self.slots[node].epoch,
+            epoch: self.hosts[node].epoch,
             caller,
             header,
             request: Box::new(request),
         };
-        self.plan(delay, ask);
+        self.schedule(delay, ask);
     }
 
     /// Sends a request of the simulator itself. Returns the number under which its answer is kept.
@@ -147,11 +147,11 @@ impl World {
     pub(super) fn ask_node(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
         if let Request::Notify(notify) = request {
             let now = self.elapsed();
-            self.slots[i].backlogs.ask(now, caller.0, notify.action);
+            self.hosts[i].backlogs.ask(now, caller.0, notify.action);
             return self.answer_notify_requests(i);
         }
         let asked = OpenRequest {
-            epoch: self.slots[i].epoch,
+            epoch: self.hosts[i].epoch,
             at: self.now,
             request: request.clone(),
             is_left: false,
@@ -163,7 +163,7 @@ impl World {
     /// Tells a node that the client of a request is gone.
     pub(super) fn leave(&mut self, i: usize, epoch: u64, caller: Caller) {
         if self.running_epoch(i) == Some(epoch) {
-            *self.accidents.entry("client left").or_default() += 1;
+            *self.counts.entry("client left").or_default() += 1;
             if let Some(asked) = self.asked.get_mut(&(i, caller.0)) {
                 asked.is_left = true;
             }

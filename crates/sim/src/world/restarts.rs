@@ -1,4 +1,4 @@
-//! Rolling restarts with graceful shutdown. In the profile `handovers`, an operator restarts one
+//! Rolling restarts with graceful shutdown. In the profile `restarts`, an operator restarts one
 //! node after the other. No command of a Redis client at another node may fail meanwhile.
 
 use super::*;
@@ -24,9 +24,9 @@ impl World {
     /// Asks a node to stop, if it runs. It starts again after this time, or when it has stopped.
     pub(super) fn ask_to_stop(&mut self, node: usize, restart_us: u64) {
         if let Some(epoch) = self.running_epoch(node)
-            && !self.slots[node].paused
+            && !self.hosts[node].paused
         {
-            self.slots[node].backlogs.set_closed(true);
+            self.hosts[node].backlogs.set_closed(true);
             self.input(node, Input::Drain);
             let stop = Stop {
                 node,
@@ -34,7 +34,7 @@ impl World {
                 since: self.now,
                 restart_at: self.now + restart_us,
             };
-            self.plan(0, Happening::Drained(stop));
+            self.schedule(0, Event::Drained(stop));
         }
     }
 
@@ -42,22 +42,22 @@ impl World {
     /// writes and syncs everything, and closes its connections.
     pub(super) fn stop_if_drained(&mut self, stop: Stop) {
         let i = stop.node;
-        let slot = &self.slots[i];
-        let Some(node) = slot.node.as_ref().filter(|_| slot.epoch == stop.epoch) else {
+        let host = &self.hosts[i];
+        let Some(node) = host.node.as_ref().filter(|_| host.epoch == stop.epoch) else {
             return;
         };
         let is_overdue = self.now >= stop.since + DRAIN_US_MAX && node.in_flight() == 0;
         if !node.is_drained() && !is_overdue {
-            return self.plan(CONNECTION_CHECK_US, Happening::Drained(stop));
+            return self.schedule(CONNECTION_CHECK_US, Event::Drained(stop));
         }
         self.check_all_answered(Some(i));
         // The node stores the sums of its Merkle trees.
-        drop(self.slots[i].node.take().map(Node::into_storage));
-        let disk = &self.slots[i].disk;
+        drop(self.hosts[i].node.take().map(Node::into_storage));
+        let disk = &self.hosts[i].disk;
         disk.sync_up_to(disk.pending().last);
         self.crash(i, !self.faults.os_durability);
-        for other in 0..self.slots.len() {
-            let hears = !self.slots[other].paused && self.network.carries(i, other);
+        for other in 0..self.hosts.len() {
+            let hears = !self.hosts[other].paused && self.network.carries(i, other);
             if hears && self.network.reset(other, i) {
                 self.input(other, Input::Down(NodeId(i as u64)));
             }
@@ -68,7 +68,7 @@ impl World {
         } else {
             stop.restart_at.saturating_sub(self.now)
         };
-        self.plan(delay, Happening::Start(i));
+        self.schedule(delay, Event::Start(i));
     }
 
     /// The operator restarts a node, unless the last step is still under way.
@@ -77,12 +77,12 @@ impl World {
             return;
         }
         let gap = self.rng.random_range(0..RESTART_GAP_US_MAX);
-        self.plan(gap, Happening::Restart);
+        self.schedule(gap, Event::Restart);
         if self.is_operator_free() {
-            let node = self.rng.random_range(0..self.slots.len());
+            let node = self.rng.random_range(0..self.hosts.len());
             let restart_us = self.rng.random_range(0..RESTART_US_MAX);
             self.restarted = Some(node);
-            *self.accidents.entry("restart").or_default() += 1;
+            *self.counts.entry("restart").or_default() += 1;
             self.ask_to_stop(node, restart_us);
         }
     }
@@ -90,10 +90,10 @@ impl World {
     /// Whether all nodes are connected and ready, and the last layout was applied a while ago. The
     /// operator restarts nodes during a change of the layout, but does one thing after the other.
     pub(super) fn is_operator_free(&self) -> bool {
-        let is_ready = |slot: &Slot| slot.node.as_ref().is_some_and(|n| n.ready().is_ok());
+        let is_ready = |host: &Host| host.node.as_ref().is_some_and(|n| n.ready().is_ok());
         self.now >= self.applied_at + APPLY_US_MAX
             && self.network.is_whole()
-            && self.slots.iter().all(is_ready)
+            && self.hosts.iter().all(is_ready)
     }
 
     /// Whether the commands of a Redis client at this node must succeed now.

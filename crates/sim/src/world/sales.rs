@@ -41,7 +41,7 @@ impl World {
         if self.disaster.is_some() {
             return;
         }
-        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         let mut entries = nodes.flat_map(|node| node.inspect().buckets());
         if entries.any(|entry| entry.name == BUCKET && entry.is_explicit && !entry.is_created()) {
             // A client has dropped the bucket, so it rejects writes.
@@ -148,6 +148,6 @@ impl World {
                 "{sold} of {BUYERS} {what} succeeded at the same time, and not {stock}: {answers:?}"
             ));
         }
-        *self.accidents.entry("sold").or_default() += sold as u64;
+        *self.counts.entry("sold").or_default() += sold as u64;
     }
 }

@@ -15,8 +15,8 @@ impl World {
         if self.healing {
             return;
         }
-        self.plan(STATUS_US, Happening::AskStatus);
-        let node = self.rng.random_range(0..self.slots.len());
+        self.schedule(STATUS_US, Event::AskStatus);
+        let node = self.rng.random_range(0..self.hosts.len());
         let partition =
             (self.sequence / REPAIR_ONE_IN % u64::from(self.settled_layout.partitions())) as u16;
         let request = match self.sequence % REPAIR_ONE_IN {

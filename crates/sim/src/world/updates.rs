@@ -34,7 +34,7 @@ impl World {
     pub(super) fn plan_update(&mut self) {
         if self.profile.updates {
             let gap = self.rng.random_range(0..STEP_US * 2);
-            self.plan(gap, Happening::Update);
+            self.schedule(gap, Event::Update);
         }
     }
 
@@ -46,29 +46,29 @@ impl World {
     }
 
     fn is_new(&self, i: usize) -> bool {
-        self.slots[i].levels.len() > LEVELS.len()
+        self.hosts[i].levels.len() > LEVELS.len()
     }
 
     /// Whether the old version can read the data of this node, and an operator may install it.
     fn may_be_old(&self, i: usize) -> bool {
-        !self.healing && self.slots[i].disk.level() <= 1
+        !self.healing && self.hosts[i].disk.level() <= 1
     }
 
     /// Whether the driver sends this message. A real one knows the levels of the other process from
     /// the handshake.
     pub(super) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
-        let level = quorate_node::newest_level(self.slots[to].levels);
-        let sender = self.slots[from].node.as_ref();
+        let level = quorate_node::newest_level(self.hosts[to].levels);
+        let sender = self.hosts[from].node.as_ref();
         sender.is_none_or(|node| node.may_send(message, level))
     }
 
     /// An operator takes the next step: installs another version on a node, tries to raise the
     /// level of the cluster, or tries to use what is new.
     pub(super) fn update(&mut self) {
-        let i = self.rng.random_range(0..self.slots.len());
+        let i = self.rng.random_range(0..self.hosts.len());
         match self.rng.random_range(0..4) {
             _ if self.needs(Need::TimeToCreate) => {}
-            0 | 1 if self.slots[i].node.is_some() && !self.slots[i].paused => self.install(i),
+            0 | 1 if self.hosts[i].node.is_some() && !self.hosts[i].paused => self.install(i),
             2 if self.is_new(i) => {
                 // Only this succeeds while clients work, because it needs the new version on all
                 // nodes of the layout. The others then hear of a level that they do not know.
@@ -89,13 +89,13 @@ impl World {
 
     /// Installs the new version on all nodes of the layout that this node knows.
     fn install_on_members(&mut self, asked: usize) {
-        let Some(node) = &self.slots[asked].node else {
+        let Some(node) = &self.hosts[asked].node else {
             return;
         };
         let members = node.layouts().newest().nodes().iter();
         let members: Vec<usize> = members.map(|spec| spec.id.0 as usize).collect();
         for i in members {
-            if self.slots[i].node.is_some() && !self.is_new(i) {
+            if self.hosts[i].node.is_some() && !self.is_new(i) {
                 self.install(i);
             }
         }
@@ -103,11 +103,11 @@ impl World {
 
     /// Replaces the version of a running node by the other one, and restarts the node.
     fn install(&mut self, i: usize) {
-        let disk = &self.slots[i].disk;
+        let disk = &self.hosts[i].disk;
         disk.sync_up_to(disk.pending().last);
         self.crash(i, false);
         let is_new = !self.is_new(i) || !self.may_be_old(i);
-        self.slots[i].levels = if is_new { self.new_version() } else { LEVELS };
+        self.hosts[i].levels = if is_new { self.new_version() } else { LEVELS };
         if !self.healing {
             self.count("other version");
         }
@@ -121,23 +121,23 @@ impl World {
         if !self.profile.updates {
             return;
         }
-        let mut nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         let has_new_level = nodes.any(|node| node.layouts().current.level() > 1);
         if self.may_be_old(i) {
             if has_new_level && self.rng.random_bool(0.5) {
                 *self
-                    .accidents
+                    .counts
                     .entry("old version after the upgrade")
                     .or_default() += 1;
-                self.slots[i].levels = LEVELS;
+                self.hosts[i].levels = LEVELS;
             }
         } else if !self.is_new(i) {
-            self.slots[i].levels = self.new_version();
+            self.hosts[i].levels = self.new_version();
         }
     }
 
     fn raise_level(&mut self, delay: u64, asked: usize) {
-        let Some(node) = &self.slots[asked].node else {
+        let Some(node) = &self.hosts[asked].node else {
             return;
         };
         let newest = node.layouts().newest();
@@ -150,7 +150,7 @@ impl World {
             level: Some(2),
             alterations: Vec::new(),
         };
-        *self.accidents.entry("upgrade").or_default() += 1;
+        *self.counts.entry("upgrade").or_default() += 1;
         self.send_own_request(delay, asked, Request::Apply(Box::new(apply)));
     }
 
@@ -161,8 +161,8 @@ impl World {
 
     /// Checks that no node of the old version was sent what it cannot read.
     pub(super) fn check_versions(&mut self) {
-        for i in 0..self.slots.len() {
-            let Some(node) = self.slots[i].node.as_ref().filter(|_| !self.is_new(i)) else {
+        for i in 0..self.hosts.len() {
+            let Some(node) = self.hosts[i].node.as_ref().filter(|_| !self.is_new(i)) else {
                 continue;
             };
             let is_too_old = node.unknown_level().is_some();
@@ -177,7 +177,7 @@ impl World {
                 ));
             }
             if is_too_old {
-                *self.accidents.entry("too old for its cluster").or_default() += 1;
+                *self.counts.entry("too old for its cluster").or_default() += 1;
                 self.install(i);
             }
         }
@@ -185,18 +185,18 @@ impl World {
 
     /// Installs the new version on all nodes, raises the level, and uses what is new.
     pub(super) fn finish_update(&mut self) {
-        for i in 0..self.slots.len() {
-            if self.slots[i].node.is_some() && !self.is_new(i) {
+        for i in 0..self.hosts.len() {
+            if self.hosts[i].node.is_some() && !self.is_new(i) {
                 self.install(i);
             }
         }
         let until = self.now + UPGRADE_US;
         while self.now < until && !self.has_new_level() {
             let is_member = |i: &usize| {
-                let node = self.slots[*i].node.as_ref();
+                let node = self.hosts[*i].node.as_ref();
                 node.is_some_and(|node| node.layouts().newest().node(NodeId(*i as u64)).is_some())
             };
-            if let Some(asked) = (0..self.slots.len()).find(is_member) {
+            if let Some(asked) = (0..self.hosts.len()).find(is_member) {
                 self.raise_level(0, asked);
             }
             self.run_for(SETTLE_US);
@@ -208,7 +208,7 @@ impl World {
         }
         // The nodes may have just started, if the level has risen before.
         self.run_for(SETTLE_US);
-        let asked = self.slots.iter().position(|slot| slot.node.is_some());
+        let asked = self.hosts.iter().position(|host| host.node.is_some());
         let mut answer = None;
         // The asked node may have missed that the bucket was created before. It then refuses the
         // request once, and the client repeats it.
@@ -228,7 +228,7 @@ impl World {
     }
 
     fn has_new_level(&self) -> bool {
-        let mut nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
         nodes.all(|node| node.layouts().current.level() == 2)
     }
 }

@@ -122,9 +122,9 @@ impl World {
                 + self.queueing_us(from, to, &message)
                 + self.delay_of_records(from, to, &message);
             let message = message.clone();
-            self.plan(
+            self.schedule(
                 delay,
-                Happening::Deliver {
+                Event::Deliver {
                     from,
                     to,
                     epoch,
@@ -166,29 +166,29 @@ impl World {
 
     /// Lets each node's transport check its connections, and tells the node about changes.
     pub(super) fn check_connections(&mut self) {
-        self.plan(CONNECTION_CHECK_US, Happening::CheckConnections);
+        self.schedule(CONNECTION_CHECK_US, Event::CheckConnections);
         if self.profile.changes || self.profile.updates {
             self.check_layouts();
         }
         if self.profile.updates {
             self.check_versions();
         }
-        (0..self.slots.len()).for_each(|i| self.answer_notify_requests(i));
-        let epochs: Vec<Option<u64>> = (0..self.slots.len())
-            .map(|i| self.running_epoch(i).filter(|_| !self.slots[i].paused))
+        (0..self.hosts.len()).for_each(|i| self.answer_notify_requests(i));
+        let epochs: Vec<Option<u64>> = (0..self.hosts.len())
+            .map(|i| self.running_epoch(i).filter(|_| !self.hosts[i].paused))
             .collect();
         let noticed = self.network.check_connections(
             self.now,
             &mut self.rng,
             |i| epochs[i],
-            |a, b| self.slots[a].monitors(b),
+            |a, b| self.hosts[a].monitors(b),
         );
         for (a, b, what) in noticed {
             let peer = NodeId(b as u64);
             self.note(b"look", a, b as u64);
             match what {
-                Noticed::Up => self.input(a, Input::Up(peer)),
-                Noticed::Down => self.input(a, Input::Down(peer)),
+                ConnectionChange::Up => self.input(a, Input::Up(peer)),
+                ConnectionChange::Down => self.input(a, Input::Down(peer)),
             }
         }
     }

@@ -186,13 +186,13 @@ fn conditional_writes_have_one_winner_while_the_home_moves() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_handovers_hold() {
+fn seeds_with_restarts_hold() {
     let sometimes = ["restart", "LayoutComplete", "OwnershipAcquired"];
     // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first. In seed
     // 142, a node stops being a replica while it tries other coordinators. In seed 1256, the
     // only coordinator that is left in the old layout is about to stop.
     let seeds = (0..12).chain([42, 95, 142, 1256]);
-    hold(seeds.map(|seed| (seed, Profile::HANDOVERS)), &sometimes);
+    hold(seeds.map(|seed| (seed, Profile::RESTARTS)), &sometimes);
 }
 
 #[test]
@@ -309,11 +309,11 @@ fn seeds_with_retirements_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn seeds_with_hiccups_hold() {
-    let sometimes = ["hiccup", "Forwarded", "HedgeWon"];
+fn seeds_with_pauses_hold() {
+    let sometimes = ["region pause", "Forwarded", "HedgeWon"];
     let watched_set_expires_in_part = 179_869_149_200_047;
     let seeds = [watched_set_expires_in_part].into_iter().chain(0..10);
-    hold(seeds.map(|seed| (seed, Profile::HICCUPS)), &sometimes);
+    hold(seeds.map(|seed| (seed, Profile::PAUSES)), &sometimes);
 }
 
 /// Like [`hold`], for the first seeds of one profile.
@@ -345,9 +345,9 @@ fn seeds_with_linearizable_buckets_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn linearizable_requests_survive_handovers() {
+fn linearizable_requests_survive_restarts() {
     let sometimes = ["restart", "LayoutComplete", "request succeeded"];
-    first_seeds_hold(12, &Profile::LINEARIZABLE_HANDOVERS, &sometimes);
+    first_seeds_hold(12, &Profile::LINEARIZABLE_RESTARTS, &sometimes);
 }
 
 #[test]

@@ -133,7 +133,11 @@ impl Collections {
         (key, effect, write_one(write, Options::default()))
     }
 
-    fn with<'a>(&'a self, key: &'a str, effect: Effect) -> impl Iterator<Item = &'a Sent<Op>> {
+    fn with<'a>(
+        &'a self,
+        key: &'a str,
+        effect: Effect,
+    ) -> impl Iterator<Item = &'a LoggedRequest<Op>> {
         self.log
             .on(key)
             .filter(move |sent| sent.op.effect == effect)
@@ -219,7 +223,7 @@ impl Collections {
             let id: usize = one.trim_end_matches(['a', 'b']).parse().ok()?;
             self.log.sent.get(id)
         };
-        let follows = |later: &Sent<Op>, effect, earlier: &Sent<Op>| {
+        let follows = |later: &LoggedRequest<Op>, effect, earlier: &LoggedRequest<Op>| {
             (later.op.effect, later.op.region) == (effect, earlier.op.region)
                 && earlier.is_done()
                 && earlier.end < later.start
@@ -264,14 +268,14 @@ impl Workload for Collections {
         if world.now > world.clocks_right_from.saturating_add(AFTER_FAULTS_US) {
             return;
         }
-        let (gap, (key, effect, request)) = if self.log.sent.iter().any(Sent::is_done) {
+        let (gap, (key, effect, request)) = if self.log.sent.iter().any(LoggedRequest::is_done) {
             (self.rng.random_range(0..GAP_US_MAX), self.next(world.now))
         } else {
             let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
             (CREATE_US, (String::new(), Effect::CreateBucket, create))
         };
-        world.plan(gap, Happening::Begin(CALLERS, client));
-        let node = self.rng.random_range(0..world.slots.len());
+        world.schedule(gap, Event::Begin(CALLERS, client));
+        let node = self.rng.random_range(0..world.hosts.len());
         let op = Op {
             id: self.log.sent.len(),
             effect,
@@ -321,6 +325,6 @@ impl Workload for Collections {
             }
         }
         let done = self.log.count(Outcome::Ok);
-        world.accidents.insert("collections: done", done);
+        world.counts.insert("collections: done", done);
     }
 }

@@ -20,7 +20,7 @@ const CALLERS: u64 = 1 << 45;
 const KEYS: u32 = 6;
 
 /// The client of all combinations.
-pub(super) struct Combinations {
+pub(super) struct Fuzzer {
     rng: ChaCha12Rng,
     /// The mean time between two requests, in microseconds.
     gap_us: u64,
@@ -77,7 +77,7 @@ fn options(rng: &mut ChaCha12Rng) -> Options {
     }
 }
 
-impl Combinations {
+impl Fuzzer {
     /// Creates the client, if the seed has it.
     pub(super) fn draw(seed: u64, copies: u8) -> Option<Self> {
         let mut rng = stream(seed, 3);
@@ -99,7 +99,7 @@ impl Combinations {
             group_by: group_by.clone(),
             ..PropertyChanges::default()
         };
-        Some(Combinations {
+        Some(Fuzzer {
             buckets: KINDS.into_iter().map(properties).collect(),
             gap_us: [50_000, 300_000][rng.random_range(0..2)],
             sent: 0,
@@ -224,7 +224,7 @@ impl Combinations {
     }
 }
 
-impl Workload for Combinations {
+impl Workload for Fuzzer {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -235,10 +235,10 @@ impl Workload for Combinations {
         }
         let request = self.next();
         self.sent += 1;
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let header = within(draw_timeout_ms(&mut self.rng));
         let gap = self.rng.random_range(0..2 * self.gap_us);
-        world.plan(gap, Happening::Begin(CALLERS, client));
+        world.schedule(gap, Event::Begin(CALLERS, client));
         world.ask(node, CALLERS + self.sent, header, request);
     }
 

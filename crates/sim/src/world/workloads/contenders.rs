@@ -45,7 +45,7 @@ impl Workload for Contenders {
     }
 
     fn start(&mut self, world: &mut World) {
-        world.plan(BEGIN_US, Happening::Begin(CALLERS, 0));
+        world.schedule(BEGIN_US, Event::Begin(CALLERS, 0));
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
@@ -59,19 +59,19 @@ impl Workload for Contenders {
             condition: Some(Condition::Absent),
             ..KeyWrite::new(BUCKET_NAME, &key, Action::put(Value::new("v")))
         };
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let request = write_one(put, Options::default());
         self.log.send(world, node, TIMEOUT_MS_MAX, key, (), request);
-        *world.accidents.entry(REQUESTS_SENT).or_default() += 1;
+        *world.counts.entry(REQUESTS_SENT).or_default() += 1;
         let gap_us = self.rng.random_range(0..2 * GAP_US);
-        world.plan(gap_us, Happening::Begin(CALLERS, client));
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
     fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
         let sent = self.log.answered(world.now, told.caller, &told.answer);
         let why = match told.answer {
             Answer::Keys(_) if self.won.insert(sent.key.clone()) => {
-                *world.accidents.entry(REQUESTS_SUCCEEDED).or_default() += 1;
+                *world.counts.entry(REQUESTS_SUCCEEDED).or_default() += 1;
                 return;
             }
             Answer::Keys(_) => "is a second winner".to_owned(),

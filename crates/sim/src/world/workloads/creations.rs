@@ -63,7 +63,7 @@ impl Creations {
         });
         self.explicit.push(self.log.sent.len());
         for request in [set_bucket(&bucket, changes), automatic] {
-            let node = self.rng.random_range(0..world.slots.len());
+            let node = self.rng.random_range(0..world.hosts.len());
             let timeout_ms = draw_timeout_ms(&mut self.rng);
             self.log.send(
                 world,
@@ -78,7 +78,7 @@ impl Creations {
 
     /// Checks that no automatic creation has overridden an explicit one, which sets `w`.
     fn check_databases(&self, world: &mut World) {
-        let nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = world.hosts.iter().filter_map(|host| host.node.as_ref());
         let entries = Vec::from_iter(nodes.flat_map(|node| node.inspect().buckets()));
         for creation in self.explicit.iter().map(|at| &self.log.sent[*at]) {
             let latest = entries.iter().filter(|e| e.name == creation.op).max();
@@ -149,7 +149,7 @@ impl Workload for Creations {
             );
             (key, write_one(put, Options::default()))
         };
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
         self.log.send(world, node, timeout_ms, key, bucket, request);
         let gap_us = match step + 1 {
@@ -157,7 +157,7 @@ impl Workload for Creations {
             REQUESTS => self.rng.random_range(0..3_000_000),
             _ => world.delay() * self.rng.random_range(0..3),
         };
-        world.plan(gap_us, Happening::Begin(CALLERS, client));
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
     }
 
     fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
@@ -198,7 +198,7 @@ impl Workload for Creations {
         {
             if superseded.contains(&put.key) {
                 *world
-                    .accidents
+                    .counts
                     .entry("put in a superseded generation")
                     .or_default() += 1;
             } else if !current.contains(&put.key) {

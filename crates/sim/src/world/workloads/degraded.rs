@@ -27,7 +27,7 @@ const END: usize = RECOVERED + 40;
 const CLOCK_ERROR_MS: u64 = 1_200_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fault {
+enum Degradation {
     HangingSyncs,
     FullDisk,
     SlowLink,
@@ -46,24 +46,24 @@ pub(in crate::world) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     }
 }
 
-pub(super) struct Degraded {
+pub(super) struct RecoveryClients {
     rng: ChaCha12Rng,
     /// Whether each request must succeed.
     log: Log<bool>,
-    fault: Fault,
+    fault: Degradation,
     victim: usize,
     has_ended: bool,
 }
 
-impl Degraded {
+impl RecoveryClients {
     pub(super) fn new(seed: u64, layout: &Layout) -> Self {
-        use Fault::{FastClock, FullDisk, HangingSyncs, SlowLink};
+        use Degradation::{FastClock, FullDisk, HangingSyncs, SlowLink};
         let mut rng = stream(seed, 55);
         // Most victims are in the first region, which has the owners.
         let home = layout.regions().next();
         let weight = |node: &NodeSpec| if Some(&*node.region) == home { 8 } else { 1 };
         let victim = layout.nodes().choose_weighted(&mut rng, weight);
-        Degraded {
+        RecoveryClients {
             victim: victim.expect("a layout has nodes").id.0 as usize,
             fault: [HangingSyncs, FullDisk, SlowLink, FastClock][(seed / 4 % 4) as usize],
             log: Log::new(CALLERS),
@@ -83,15 +83,15 @@ impl Degraded {
 
     fn begin_fault(&self, world: &mut World) {
         match self.fault {
-            Fault::HangingSyncs => world.faults.hanging_disk = Some(self.victim),
-            Fault::FullDisk => world.fill_disk(self.victim, true),
-            Fault::SlowLink => world.faults.slow_node = Some(self.victim),
-            Fault::FastClock => world.set_jump(self.victim, CLOCK_ERROR_MS as i64),
+            Degradation::HangingSyncs => world.faults.hanging_disk = Some(self.victim),
+            Degradation::FullDisk => world.fill_disk(self.victim, true),
+            Degradation::SlowLink => world.faults.slow_node = Some(self.victim),
+            Degradation::FastClock => world.set_jump(self.victim, CLOCK_ERROR_MS as i64),
         }
     }
 
     fn put(&mut self, world: &mut World, step: usize) {
-        let nodes = world.slots.len();
+        let nodes = world.hosts.len();
         let node = (self.victim + self.rng.random_range(1..nodes)) % nodes;
         let (bucket, key) = (BUCKETS[step % 2], format!("key-{step}"));
         let value = NewValue {
@@ -114,7 +114,7 @@ impl Degraded {
     }
 }
 
-impl Workload for Degraded {
+impl Workload for RecoveryClients {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -122,7 +122,7 @@ impl Workload for Degraded {
     fn start(&mut self, world: &mut World) {
         world.faults.region_delay_us = [5_000, 60_000][self.rng.random_range(0..2)];
         world.is_calm = false;
-        world.plan(0, Happening::Begin(CALLERS, 0));
+        world.schedule(0, Event::Begin(CALLERS, 0));
     }
 
     fn begin(&mut self, world: &mut World, step: usize) {
@@ -135,7 +135,7 @@ impl Workload for Degraded {
         }
         self.has_ended = step >= END && self.log.sent.iter().all(|sent| sent.end < world.now);
         if !self.has_ended {
-            world.plan(STEP_US, Happening::Begin(CALLERS, step + 1));
+            world.schedule(STEP_US, Event::Begin(CALLERS, step + 1));
         }
     }
 

@@ -51,7 +51,7 @@ struct Op {
 }
 
 /// The client of values that expire.
-pub(super) struct Expiring {
+pub(super) struct ExpiryClient {
     rng: ChaCha12Rng,
     sloppy: bool,
     /// The mean time between two requests, in microseconds.
@@ -86,12 +86,12 @@ fn shown(answer: &Answer) -> Option<(Value, Option<u64>)> {
     }
 }
 
-impl Expiring {
+impl ExpiryClient {
     /// Creates the client, if the seed has this workload.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 2);
         let is_long = is_long(seed);
-        (rng.random_bool(1.0 / 3.0) || is_long).then(|| Expiring {
+        (rng.random_bool(1.0 / 3.0) || is_long).then(|| ExpiryClient {
             sloppy: rng.random_bool(0.3),
             gap_us: if is_long {
                 400_000
@@ -186,7 +186,7 @@ impl Expiring {
             let Some(Value::Counter(count)) = sent.op.shown else {
                 continue;
             };
-            let counts = |other: &&Sent<Op>| {
+            let counts = |other: &&LoggedRequest<Op>| {
                 other.start <= sent.end && other.end + TTL_MS * 1_000 + 2 * SKEW_US >= sent.start
             };
             let possible = self.log.on(key).filter(counts).count();
@@ -224,14 +224,16 @@ impl Expiring {
             } else {
                 0
             };
-            let is_later =
-                |other: &Sent<Op>| other.end + skew_us >= write.start && other.start != write.start;
+            let is_later = |other: &LoggedRequest<Op>| {
+                other.end + skew_us >= write.start && other.start != write.start
+            };
             let may_be_replaced = sent().any(|other| match write.op.kind {
                 BucketKind::Lww => is_later(other) && (other.op.deletes || other.op.adds.is_some()),
                 _ => is_later(other) && other.op.deletes,
             });
-            let was_extended =
-                |touch: &&Sent<Op>| write.end < touch.start && has(touch.op.shown.as_ref(), text);
+            let was_extended = |touch: &&LoggedRequest<Op>| {
+                write.end < touch.start && has(touch.op.shown.as_ref(), text)
+            };
             let must_be_there = write.op.lasts || touches.iter().any(was_extended);
             if !must_be_there || may_be_replaced {
                 continue;
@@ -298,7 +300,7 @@ fn write(key: String, op: Op, action: Action, options: Options) -> (String, Op, 
     (key, op, request)
 }
 
-impl Workload for Expiring {
+impl Workload for ExpiryClient {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -309,11 +311,11 @@ impl Workload for Expiring {
             return;
         }
         let (key, op, request) = self.create().unwrap_or_else(|| self.next(world.now));
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
         let gap = self.rng.random_range(0..2 * self.gap_us);
         let gap = if key.is_empty() { CREATE_US } else { gap };
-        world.plan(gap, Happening::Begin(CALLERS, client));
+        world.schedule(gap, Event::Begin(CALLERS, client));
         self.log.send(world, node, timeout_ms, key, op, request);
     }
 
@@ -380,7 +382,7 @@ impl Workload for Expiring {
                 self.check_limiter(&key, found);
             }
         }
-        let counts = &mut world.accidents;
+        let counts = &mut world.counts;
         counts.insert("expiring: done", self.log.count(Outcome::Ok));
         counts.insert("expiring: unknown", self.log.count(Outcome::Unknown));
     }

@@ -64,16 +64,16 @@ impl Workload for Flood {
         if second == SECONDS {
             return;
         }
-        let node = world.rng.random_range(0..world.slots.len());
+        let node = world.rng.random_range(0..world.hosts.len());
         if second == self.background.len() {
-            let nodes = || world.slots.iter().filter_map(|slot| slot.node.as_ref());
+            let nodes = || world.hosts.iter().filter_map(|host| host.node.as_ref());
             let time_of = |class| nodes().map(move |node| node.background_time(class));
             let classes = WorkClass::ALL.into_iter().map(|(class, _)| class);
             let deferrable = classes.filter(|class| class.is_deferrable());
             self.background.push(deferrable.flat_map(time_of).sum());
             if second == STALL.start && !world.profile.faults {
-                world.slots[node].paused = true;
-                world.plan(STALL.len() as u64 * 1_000_000, Happening::Resume(node));
+                world.hosts[node].paused = true;
+                world.schedule(STALL.len() as u64 * 1_000_000, Event::Resume(node));
             }
         }
         // Each key has one coordinator. Otherwise the backlog of a stall would exceed the limit of
@@ -96,7 +96,7 @@ impl Workload for Flood {
             CAPACITY / 4
         };
         let gap_us = world.rng.random_range(0..=2_000_000 / rate);
-        world.plan(gap_us, Happening::Begin(CALLERS, 0));
+        world.schedule(gap_us, Event::Begin(CALLERS, 0));
     }
 
     fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {

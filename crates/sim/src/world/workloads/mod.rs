@@ -25,10 +25,10 @@ mod watchers;
 use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, PropertyChanges, Write};
 
 use self::collections::Collections;
-use self::combinations::Combinations;
+use self::combinations::Fuzzer;
 use self::crdt::CrdtClients;
 use self::creations::Creations;
-use self::expiring::Expiring;
+use self::expiring::ExpiryClient;
 use self::redis::RedisClients;
 use self::registers::Registers;
 use self::sequences::Sequences;
@@ -49,7 +49,7 @@ pub(super) trait Workload {
 
     /// Plans the first requests.
     fn start(&mut self, world: &mut World) {
-        world.plan(START_US, Happening::Begin(self.callers(), 0));
+        world.schedule(START_US, Event::Begin(self.callers(), 0));
     }
 
     /// A client begins its next operation.
@@ -131,14 +131,14 @@ pub(super) fn draw(
             boxed(lifecycle::Operator::new(seed, first_layout)),
             boxed(Registers::new(mix)),
             boxed(lifecycle::Ledger::new(seed)),
-            boxed(linearizable::Linearizable::new(seed)),
+            boxed(linearizable::LinearizableClients::new(seed)),
         ];
     }
     if profile.degraded {
-        return vec![boxed(degraded::Degraded::new(seed, first_layout))];
+        return vec![boxed(degraded::RecoveryClients::new(seed, first_layout))];
     }
     if profile.linearizable {
-        let mut objects = linearizable::Linearizable::new(seed);
+        let mut objects = linearizable::LinearizableClients::new(seed);
         if profile.moves || seed.is_multiple_of(2) {
             return vec![boxed(objects)];
         }
@@ -165,10 +165,10 @@ pub(super) fn draw(
     let all = [
         Some(boxed(Registers::new(mix))),
         CrdtClients::draw(seed).map(boxed),
-        Expiring::draw(seed).map(boxed),
+        ExpiryClient::draw(seed).map(boxed),
         redis.map(boxed),
         transfers.map(boxed),
-        Combinations::draw(seed, profile.copies).map(boxed),
+        Fuzzer::draw(seed, profile.copies).map(boxed),
         Collections::draw(seed, is_calm)
             .filter(|_| has_redis)
             .map(boxed),
@@ -216,7 +216,7 @@ pub(super) fn reading(r: Quorum) -> Options {
 
 /// A request of a client that does not wait for answers. `op` says what it does.
 #[derive(Debug)]
-pub(super) struct Sent<T> {
+pub(super) struct LoggedRequest<T> {
     /// Empty if the request creates a bucket.
     pub(super) key: String,
     pub(super) op: T,
@@ -229,7 +229,7 @@ pub(super) struct Sent<T> {
 /// The requests of such a client. The position of a request is its number.
 pub(super) struct Log<T> {
     callers: u64,
-    pub(super) sent: Vec<Sent<T>>,
+    pub(super) sent: Vec<LoggedRequest<T>>,
 }
 
 impl<T> Log<T> {
@@ -263,7 +263,7 @@ impl<T> Log<T> {
     ) -> u64 {
         let caller = self.callers + self.sent.len() as u64;
         let end = world.now + patience_us(header.timeout_ms) + 2 * world.late_us;
-        self.sent.push(Sent {
+        self.sent.push(LoggedRequest {
             key,
             op,
             start: world.now,
@@ -278,7 +278,12 @@ impl<T> Log<T> {
     }
 
     /// Records the outcome of a request, and returns the request.
-    pub(super) fn answered(&mut self, now: u64, caller: u64, answer: &Answer) -> &mut Sent<T> {
+    pub(super) fn answered(
+        &mut self,
+        now: u64,
+        caller: u64,
+        answer: &Answer,
+    ) -> &mut LoggedRequest<T> {
         let sent = &mut self.sent[(caller - self.callers) as usize];
         sent.outcome = answer.into();
         if sent.outcome != Outcome::Unknown {
@@ -288,7 +293,7 @@ impl<T> Log<T> {
     }
 
     /// The requests on a key that may have changed it.
-    pub(super) fn on<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a Sent<T>> {
+    pub(super) fn on<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a LoggedRequest<T>> {
         let sent = self.sent.iter();
         sent.filter(move |sent| sent.key == key && sent.outcome != Outcome::Fail)
     }
@@ -298,7 +303,7 @@ impl<T> Log<T> {
     }
 }
 
-impl<T> Sent<T> {
+impl<T> LoggedRequest<T> {
     pub(super) fn is_done(&self) -> bool {
         self.outcome == Outcome::Ok
     }
@@ -366,16 +371,16 @@ impl World {
         if self.running_epoch(node).is_none() {
             // The node is down. The client learns at once that its request failed.
             let refused = Some(Answer::Refused(Refusal::Draining));
-            return self.plan(100, Happening::Return(caller, refused));
+            return self.schedule(100, Event::Return(caller, refused));
         }
-        self.plan(patience_us, Happening::Return(caller, None));
+        self.schedule(patience_us, Event::Return(caller, None));
         self.ask(node, caller, header, request);
     }
 
     /// Sends an answer to the client that waits for it.
     pub(super) fn return_answer(&mut self, caller: u64, answer: Answer) {
         let delay = self.delay();
-        self.plan(delay, Happening::Return(caller, Some(answer)));
+        self.schedule(delay, Event::Return(caller, Some(answer)));
     }
 
     /// Reads a key from all replicas, and waits for the answer.

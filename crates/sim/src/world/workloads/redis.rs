@@ -121,14 +121,14 @@ fn count() -> Vec<Operation> {
     vec![command("INCR"), command(&expire)]
 }
 
-impl Sent<Op> {
+impl LoggedRequest<Op> {
     /// Whether it happened after the other one, by every clock.
-    fn is_after(&self, other: &Sent<Op>) -> bool {
+    fn is_after(&self, other: &LoggedRequest<Op>) -> bool {
         self.start > other.end + SKEW_US
     }
 
     /// Whether it may have happened before the other one.
-    fn may_precede(&self, other: &Sent<Op>) -> bool {
+    fn may_precede(&self, other: &LoggedRequest<Op>) -> bool {
         !self.is_after(other)
     }
 }
@@ -218,7 +218,7 @@ impl RedisClients {
         let mut wrong = |why: String| found.push(format!("key {key}: at rest {value:?}: {why}"));
         let purpose = key.split('-').next().unwrap_or_default();
         // A delete that has found a value hides everything before it.
-        let is_stored = |delete: &Sent<Op>| {
+        let is_stored = |delete: &LoggedRequest<Op>| {
             delete.is_done() && (delete.op.number == Some(1) || self.all_deletes_hide)
         };
         match purpose {
@@ -277,7 +277,8 @@ impl RedisClients {
                 for set in sets() {
                     let id = set.op.id;
                     let is_there = fields.contains_key(format!("f{id}").as_bytes());
-                    let hides = |delete: &Sent<Op>| is_stored(delete) && delete.is_after(set);
+                    let hides =
+                        |delete: &LoggedRequest<Op>| is_stored(delete) && delete.is_after(set);
                     if is_there && deletes().any(hides) {
                         wrong(format!("f{id} was deleted"));
                     }
@@ -296,7 +297,7 @@ impl RedisClients {
             }
             "text" => {
                 // An unconfirmed write may have happened, and may not.
-                let replaced = |sent: &Sent<Op>| {
+                let replaced = |sent: &LoggedRequest<Op>| {
                     self.log.on(key).any(|later| {
                         let replaces = later.op.effect == Effect::Set || is_stored(later);
                         later.is_done() && replaces && later.is_after(sent)
@@ -397,7 +398,7 @@ impl RedisClients {
     /// A script has read its value, and now writes on condition that it is unchanged. `read` is the
     /// number of its read.
     fn go_on_with_script(&mut self, world: &mut World, read: usize, found: KeyAnswer) {
-        let Sent { key, op, start, .. } = &self.log.sent[read];
+        let LoggedRequest { key, op, start, .. } = &self.log.sent[read];
         let (value_end, context) = match found {
             KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
                 let left = crdt.expires_ms.zip(crdt.read_ms);
@@ -468,10 +469,10 @@ impl Workload for RedisClients {
         if world.now > world.clocks_right_from.saturating_add(AFTER_FAULTS_US) {
             return;
         }
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let regions = world.profile.regions;
         let region = (regions > 1).then(|| regions::region_of(node, regions));
-        let is_created = self.log.sent.iter().any(Sent::is_done);
+        let is_created = self.log.sent.iter().any(LoggedRequest::is_done);
         let (key, effect, request) = if is_created {
             self.next_request(world, region)
         } else {
@@ -480,7 +481,7 @@ impl Workload for RedisClients {
         };
         let gap = self.rng.random_range(0..2 * self.gap_us);
         let gap = if is_created { gap } else { CREATE_US };
-        world.plan(gap, Happening::Begin(CALLERS, client));
+        world.schedule(gap, Event::Begin(CALLERS, client));
         self.send(world, node, key, effect, request);
     }
 
@@ -537,8 +538,9 @@ impl Workload for RedisClients {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let is_write =
-            |sent: &&Sent<Op>| !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read);
+        let is_write = |sent: &&LoggedRequest<Op>| {
+            !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read)
+        };
         let keys: BTreeSet<_> = self
             .log
             .sent
@@ -552,7 +554,7 @@ impl Workload for RedisClients {
     }
 
     fn check(&mut self, world: &mut World) {
-        let was_full = world.accidents.contains_key("full disk");
+        let was_full = world.counts.contains_key("full disk");
         self.all_deletes_hide = world.profile.regions > 1 && !was_full;
         if self.is_calm || is_healthy(world) {
             world.violations.extend(self.check_numbers());
@@ -571,6 +573,6 @@ impl Workload for RedisClients {
             world.violations.extend(found);
         }
         let done = self.log.count(Outcome::Ok);
-        world.accidents.insert("redis: done", done);
+        world.counts.insert("redis: done", done);
     }
 }

@@ -30,7 +30,7 @@ impl Registers {
 
     fn pause(&self, world: &mut World, client: usize, at_least_us: u64) {
         let pause = at_least_us + self.mix.pause_us(&mut world.rng);
-        world.plan(pause, Happening::Begin(self.callers(), client));
+        world.schedule(pause, Event::Begin(self.callers(), client));
     }
 }
 
@@ -64,7 +64,7 @@ impl Workload for Registers {
         let caller = id * self.mix.clients as u64 + client as u64;
         let nodes = world.client_nodes();
         let mut node = nodes[world.rng.random_range(0..nodes.len())];
-        if let Some(spared) = world.spared_by_hiccup() {
+        if let Some(spared) = world.spared_by_region_pause() {
             node = spared;
         }
         // In a healthy region, no fallback takes part.
@@ -74,7 +74,7 @@ impl Workload for Registers {
             // A set may have so few replicas that fallbacks can replace all of them.
             world.n()
         } else {
-            world.slots.len() - world.n
+            world.hosts.len() - world.n
         };
         let replicas = Replicas {
             n: world.n(),
@@ -123,7 +123,7 @@ impl Workload for Registers {
         };
         world.note(b"told", client, id);
         if let Some(epoch) = world.running_epoch(asked).filter(|_| answer.is_none()) {
-            world.plan(0, Happening::Leave(asked, epoch, Caller(caller)));
+            world.schedule(0, Event::Leave(asked, epoch, Caller(caller)));
         }
         if let Some(request) = world.clients[client].turn_page(answer.as_ref()) {
             let nodes = world.client_nodes();
@@ -135,7 +135,7 @@ impl Workload for Registers {
                 // This client does not try another node.
                 return self.on_return(world, caller, None);
             }
-            *world.accidents.entry("page turned").or_default() += 1;
+            *world.counts.entry("page turned").or_default() += 1;
             return world.ask(node, caller, Header::default(), request);
         }
         let ops = world.clients[client].end(world.now, answer);
@@ -200,7 +200,7 @@ impl World {
                 }
             }
         }
-        let silent = self.possible_accidents.contains(&Accident::RecordLoss);
+        let silent = self.possible_faults.contains(&FaultKind::RecordLoss);
         excuse(&mut self.history, &self.losses, silent);
         if let Some(last) = self.losses.last().filter(|_| self.profile.lifecycle) {
             // Several disks may be lost in turn, before a hint has reached enough primaries.

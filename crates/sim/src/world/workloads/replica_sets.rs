@@ -55,13 +55,13 @@ pub(super) struct ReplicaSets {
 
 /// The version of the latest layout that a node knows. 0 if it is down.
 fn version_at(world: &World, node: usize) -> u64 {
-    let node = world.slots[node].node.as_ref();
+    let node = world.hosts[node].node.as_ref();
     node.map_or(0, |node| node.layouts().newest().version())
 }
 
 impl Bucket {
     fn is_stored(&self, world: &World, key: &str) -> bool {
-        let mut nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let mut nodes = world.hosts.iter().filter_map(|host| host.node.as_ref());
         nodes.any(|node| {
             let stored = node.inspect().stored_in(&self.name, self.generation, key);
             stored.is_some()
@@ -70,7 +70,7 @@ impl Bucket {
 
     /// A layout in which this bucket has one replica. `None` unless the node knows the bucket.
     fn shrink(&self, world: &World, node: usize) -> Option<Request> {
-        let node = world.slots[node].node.as_ref()?;
+        let node = world.hosts[node].node.as_ref()?;
         let is_own = |one: &BucketEntry| one.name == self.name && one.generation == self.generation;
         let entry = node.inspect().buckets().into_iter().find(is_own)?;
         let set = entry.properties?.replica_set(world.profile.copies).ok()?;
@@ -170,8 +170,8 @@ impl Workload for ReplicaSets {
         if world.healing || world.n > 1 || sent == STEPS_MAX {
             return;
         }
-        world.plan(STEP_US, Happening::Begin(CALLERS, client));
-        let node = self.rng.random_range(0..world.slots.len());
+        world.schedule(STEP_US, Event::Begin(CALLERS, client));
+        let node = self.rng.random_range(0..world.hosts.len());
         let name = format!("new-{sent}");
         if let Some((op, request)) = self.draw(world, node, &name) {
             // The client is a tenant with quotas, except when it names a set.
@@ -196,7 +196,7 @@ impl Workload for ReplicaSets {
                     let why = format!("a client asked for {asked:?}, and got {bucket:?}");
                     world.violations.push(why);
                 }
-                *world.accidents.entry("set chosen").or_default() += 1;
+                *world.counts.entry("set chosen").or_default() += 1;
                 self.buckets.push(Bucket {
                     name: bucket.name.clone(),
                     generation: bucket.generation,

@@ -75,9 +75,9 @@ impl World {
     /// A request for a layout with the nodes of all regions, or only of [`HOME`]. `None` if this
     /// node is down, or if its latest layout already has these nodes.
     fn layout_request(&self, node: usize, has_all_regions: bool) -> Option<Request> {
-        let newest = self.slots[node].node.as_ref()?.layouts().newest();
+        let newest = self.hosts[node].node.as_ref()?.layouts().newest();
         let spec = |i| World::spec(i, 1, self.profile.regions, self.machines);
-        let mut nodes = Vec::from_iter((0..self.slots.len()).map(spec));
+        let mut nodes = Vec::from_iter((0..self.hosts.len()).map(spec));
         nodes.retain(|node| has_all_regions || node.region == HOME);
         (nodes.len() != newest.nodes().len()).then(|| {
             Request::Apply(Box::new(ApplyLayout {
@@ -97,7 +97,7 @@ impl World {
     pub(in crate::world) fn bring_region_back(&mut self) {
         for _ in 0..10 {
             self.run_for(SETTLE_US);
-            let mut nodes = 0..self.slots.len();
+            let mut nodes = 0..self.hosts.len();
             let Some((node, apply)) = nodes.find_map(|n| Some((n, self.layout_request(n, true)?)))
             else {
                 return;
@@ -132,7 +132,7 @@ impl Retirements {
         op: Op,
         request: impl FnOnce(&World, usize) -> Option<Request>,
     ) {
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         if let Some(request) = request(world, node) {
             self.log.send(world, node, TIMEOUT_MS_MAX, key, op, request);
         }
@@ -141,8 +141,8 @@ impl Retirements {
     /// Puts a new key or lists the bucket, at each node that knows the bucket.
     fn use_bucket(&mut self, world: &mut World, race: usize) {
         let bucket = bucket_of(race);
-        for node in 0..world.slots.len() {
-            let known = world.slots[node].node.as_ref();
+        for node in 0..world.hosts.len() {
+            let known = world.hosts[node].node.as_ref();
             let generation = known.map_or(0, |node| node.generation_of(&bucket));
             if generation == 0 || self.rng.random_bool(0.5) {
                 continue;
@@ -175,7 +175,7 @@ impl Retirements {
         self.races[race].is_dropped = true;
         self.send(world, String::new(), Op::Other, |world, node| {
             let (bucket, action) = (bucket_of(race), BucketAction::Drop);
-            let table = world.slots[node].node.as_ref()?.inspect().buckets();
+            let table = world.hosts[node].node.as_ref()?.inspect().buckets();
             let exists = table.iter().any(|e| e.name == bucket && e.is_in_use());
             exists.then_some(Request::Bucket(BucketRequest { bucket, action }))
         });
@@ -192,7 +192,7 @@ impl Retirements {
     fn check_layouts(&self, world: &mut World) {
         let region = world.retiring_region();
         let has_region = |layout: &Layout| layout.regions().any(|name| name == region);
-        let nodes = || world.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = || world.hosts.iter().filter_map(|host| host.node.as_ref());
         // A node that is behind may still use the layout of an earlier retirement.
         let latest = nodes()
             .map(Node::layouts)
@@ -211,7 +211,7 @@ impl Retirements {
             None if is_retired => "region retired",
             _ => return,
         };
-        *world.accidents.entry(what).or_default() += 1;
+        *world.counts.entry(what).or_default() += 1;
     }
 }
 
@@ -224,7 +224,7 @@ impl Workload for Retirements {
         if world.healing || self.steps == RACES * STEPS {
             return;
         }
-        world.plan(STEP_US, Happening::Begin(CALLERS, client));
+        world.schedule(STEP_US, Event::Begin(CALLERS, client));
         let (race, step) = ((self.steps / STEPS) as usize, self.steps % STEPS);
         self.steps += 1;
         self.check_layouts(world);
@@ -267,7 +267,7 @@ impl Workload for Retirements {
         match (sent.op, &told.answer) {
             (Op::Put { race, generation }, Answer::Keys(_)) => {
                 // After a crash, the node may have forgotten the bucket, and used the defaults.
-                let mut nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
+                let mut nodes = world.hosts.iter().filter_map(|host| host.node.as_ref());
                 let bucket = bucket_of(race);
                 if nodes.any(|node| {
                     node.inspect()

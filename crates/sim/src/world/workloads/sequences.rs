@@ -80,13 +80,13 @@ impl Sequences {
     }
 
     fn send(&mut self, world: &mut World, caller: u64, request: Request) {
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let patience_us = patience_us(TIMEOUT_MS);
         // Other faults rarely delay a request until after the next write. The calm profile does,
         // because no other fault excuses a wrong value there.
         let may_delay = self.has_bucket && world.profile.name == Profile::CALM.name;
         if may_delay && self.rng.random_bool(0.3) {
-            world.plan(GAP_US, Happening::Return(caller, None));
+            world.schedule(GAP_US, Event::Return(caller, None));
             let header = within(TIMEOUT_MS);
             return world.send_request(2 * SKEW_US, node, Caller(caller), header, request);
         }
@@ -105,7 +105,7 @@ impl Workload for Sequences {
         }
         if !self.clients.contains_key(&number) {
             let gap_us = self.rng.random_range(0..2 * GAP_US);
-            world.plan(gap_us, Happening::Begin(CALLERS, number + 1));
+            world.schedule(gap_us, Event::Begin(CALLERS, number + 1));
         }
         if !self.has_bucket {
             let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
@@ -156,7 +156,7 @@ impl Workload for Sequences {
                 0
             }
         };
-        world.plan(pause_us, Happening::Begin(CALLERS, number));
+        world.schedule(pause_us, Event::Begin(CALLERS, number));
     }
 
     fn keys(&self) -> Vec<(String, String)> {
@@ -178,7 +178,7 @@ impl Workload for Sequences {
                 let why = format!("key {key}: after {writes:?}, {read} gave {answer:?}");
                 world.violations.push(why);
             }
-            *world.accidents.entry("sequence checked").or_default() += 1;
+            *world.counts.entry("sequence checked").or_default() += 1;
         }
     }
 }

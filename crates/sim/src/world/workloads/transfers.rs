@@ -39,7 +39,7 @@ enum Task {
     ReadingScript,
 }
 
-/// One request of a task. The key of its [`Sent`] is the hash tag.
+/// One request of a task. The key of its [`LoggedRequest`] is the hash tag.
 #[derive(Clone, Debug)]
 struct Op {
     task: Task,
@@ -183,10 +183,11 @@ impl Transfers {
                 && sent.is_done()
                 && !sent.op.reads_key()
         });
-        let again = done.filter(|Sent { key, op, .. }| {
+        let again = done.filter(|LoggedRequest { key, op, .. }| {
             !seen.insert((key, regions::region_of(op.node, regions), op.read[0].0))
         });
-        let why = |sent: &Sent<Op>| format!("{sent:?} has succeeded, but its count had changed");
+        let why =
+            |sent: &LoggedRequest<Op>| format!("{sent:?} has succeeded, but its count had changed");
         again.map(why).collect()
     }
 
@@ -207,7 +208,7 @@ impl Workload for Transfers {
             return;
         }
         let rng = &mut self.rng;
-        let (task, tag, gap_us) = if self.log.sent.iter().any(Sent::is_done) {
+        let (task, tag, gap_us) = if self.log.sent.iter().any(LoggedRequest::is_done) {
             (
                 [Multi, Script, Watch, Watch, Mget, ReadingScript][rng.random_range(0..6)],
                 format!("t{}", world.now / TAG_US),
@@ -220,11 +221,11 @@ impl Workload for Transfers {
         let takes_reservation = matches!(task, Script | ReadingScript) && rng.random_bool(0.3);
         let op = Op {
             task,
-            node: rng.random_range(0..world.slots.len()),
+            node: rng.random_range(0..world.hosts.len()),
             reservation: takes_reservation.then(|| rng.random()),
             read: Vec::new(),
         };
-        world.plan(gap_us, Happening::Begin(CALLERS, client));
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
         self.send(world, tag, op);
     }
 
@@ -283,6 +284,6 @@ impl Workload for Transfers {
             }
         }
         let done = self.log.count(Outcome::Ok);
-        world.accidents.insert("transfers: done", done);
+        world.counts.insert("transfers: done", done);
     }
 }

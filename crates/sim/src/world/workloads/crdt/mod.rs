@@ -14,7 +14,7 @@ use super::*;
 use crate::history::Outcome;
 use crate::sessions::Session;
 use crate::types::{
-    Effect, Event as CrdtEvent, KINDS, Names, SLOTS, Snapshot, Timing, amount, flatten, judge,
+    CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, amount, check_history, flatten,
 };
 
 /// The lowest caller id of the CRDT clients' requests.
@@ -117,19 +117,19 @@ impl CrdtClients {
             let mut changes = of_kind(kind);
             changes.regions = world.restricts_crdts().then(|| vec![HOME.to_owned()]);
             self.ask(world, None, set_bucket(bucket_of(kind), changes));
-            world.plan(3_000_000, Happening::Begin(CALLERS, operator));
+            world.schedule(3_000_000, Event::Begin(CALLERS, operator));
         }
     }
 
     fn pause(&mut self, world: &mut World, client: usize) {
         let pause = self.rng.random_range(0..self.think_us * 2);
-        world.plan(pause, Happening::Begin(CALLERS, client));
+        world.schedule(pause, Event::Begin(CALLERS, client));
     }
 
     /// Sends a request to a random node.
     fn ask(&mut self, world: &mut World, client: Option<usize>, request: Request) {
         self.next_caller += 1;
-        let node = self.rng.random_range(0..world.slots.len());
+        let node = self.rng.random_range(0..world.hosts.len());
         let mut header = within(draw_timeout_ms(&mut self.rng));
         let session = client.and_then(|client| self.clients[client].session.as_ref());
         let key = request.target().map_or("", |(_, key)| key);
@@ -212,7 +212,8 @@ impl CrdtClients {
         let has_lost_data = !world.losses.is_empty() || !world.lost_disks.is_empty();
         // With several regions, only two replicas hold these buckets. If one of them has lost a
         // record and the other one its latest state, no vote can tell whether the data was deleted.
-        let may_lose_both = world.restricts_crdts() && world.events.contains_key(&Event::LossFound);
+        let may_lose_both =
+            world.restricts_crdts() && world.events.contains_key(&NodeEvent::LossFound);
         for done in &mut self.done {
             let key = crate::types::root(&done.object);
             let was_under_way = world.losses.iter().any(|loss| {
@@ -265,12 +266,12 @@ impl Workload for CrdtClients {
         self.quorum = world.profile.alters_regions().then_some(Quorum::Majority);
         for (operator, kind) in (self.clients.len()..).zip(KINDS) {
             if kind != BucketKind::Register {
-                world.plan(START_US, Happening::Begin(CALLERS, operator));
+                world.schedule(START_US, Event::Begin(CALLERS, operator));
             }
         }
         for client in 0..self.clients.len() {
             let delay = 1_000_000 + self.rng.random_range(0..self.think_us);
-            world.plan(delay, Happening::Begin(CALLERS, client));
+            world.schedule(delay, Event::Begin(CALLERS, client));
         }
     }
 
@@ -308,7 +309,7 @@ impl Workload for CrdtClients {
         };
         match self.end(client, request, world.now, answer) {
             Some(again) if !world.healing => {
-                *world.accidents.entry("sent again").or_default() += 1;
+                *world.counts.entry("sent again").or_default() += 1;
                 self.ask(world, Some(client), again);
             }
             Some(_) => {}
@@ -342,7 +343,7 @@ impl Workload for CrdtClients {
                 (Effect::Remove(_, None), _) => "CRDT: removed without context",
                 (Effect::Remove(_, Some(_)), _) => "CRDT: removed",
             };
-            *world.accidents.entry(name).or_default() += 1;
+            *world.counts.entry(name).or_default() += 1;
         }
         let timing = Timing {
             clocks_jumped: world.clocks_jumped.len(),
@@ -351,6 +352,8 @@ impl Workload for CrdtClients {
             late_us: 2 * world.late_us,
             has_lost_data: !world.losses.is_empty() || !world.lost_disks.is_empty(),
         };
-        world.violations.extend(judge(&self.done, &at_rest, timing));
+        world
+            .violations
+            .extend(check_history(&self.done, &at_rest, timing));
     }
 }

@@ -22,7 +22,7 @@ const DOWN_US_MAX: u64 = 2_000_000;
 const STARTING_US: u64 = 1_500_000;
 /// The time of the first loss is in this range, in microseconds. The cluster grows before.
 const FIRST_LOSS_US: Range<u64> = 2_000_000..20_000_000;
-/// The duration of each stage of a [`Contest`], in microseconds.
+/// The duration of each stage of a [`LayoutRace`], in microseconds.
 const STAGE_US: u64 = 1_500_000;
 
 /// What happens to the disks of a seed.
@@ -39,14 +39,14 @@ pub(super) enum Mode {
 
 /// A node that starts with another disk.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::world) struct Replaced {
+pub(in crate::world) struct DiskReplacement {
     pub(in crate::world) node: usize,
     starts_at: u64,
     /// Whether it gets all messages at first, except those about layouts.
     has_late_layouts: bool,
 }
 
-impl Replaced {
+impl DiskReplacement {
     pub(in crate::world) fn is_starting(self, now: u64) -> bool {
         (self.starts_at..self.starts_at + STARTING_US).contains(&now)
     }
@@ -59,7 +59,7 @@ impl Replaced {
 
 /// Two operators apply different layouts of one version, on the two sides of a partition. One node
 /// votes on the first side, loses its disk, and then reaches only the second side.
-struct Contest {
+struct LayoutRace {
     /// The layout from which both operators start.
     base: Layout,
     voter: usize,
@@ -76,21 +76,21 @@ enum Stage {
     SecondVote,
 }
 
-impl Contest {
+impl LayoutRace {
     fn begin(world: &mut World, base: &Layout, voter: usize) -> Self {
         let mut first = members_of(base);
         first.retain(|i| *i != voter);
         let second = first.split_off(first.len().div_ceil(2));
-        let contest = Contest {
+        let race = LayoutRace {
             base: base.clone(),
             voter,
             sides: [first, second],
             stage: Stage::FirstVote,
             stage_ends_at: world.now + STAGE_US,
         };
-        contest.split(world, false);
-        contest.apply_at(world, contest.sides[0][0]);
-        contest
+        race.split(world, false);
+        race.apply_at(world, race.sides[0][0]);
+        race
     }
 
     /// Cuts off the second side, with or without the voter.
@@ -112,13 +112,13 @@ pub(super) struct Disks {
     mode: Mode,
     /// The node that has lost its data last, until it has recovered or left.
     recovering: Option<usize>,
-    contest: Option<Contest>,
+    race: Option<LayoutRace>,
     loss_at: u64,
 }
 
 /// Whether a node has recovered, and would still have its data after a crash.
 fn has_recovered(world: &World, i: usize, newest: &Layout) -> bool {
-    let Some(node) = &world.slots[i].node else {
+    let Some(node) = &world.hosts[i].node else {
         return false;
     };
     let is_complete = |node: &Node| {
@@ -128,7 +128,7 @@ fn has_recovered(world: &World, i: usize, newest: &Layout) -> bool {
     node.ready().is_ok()
         && node.state() == LifecycleState::Active
         && is_complete(node)
-        && (world.faults.os_durability || is_complete(&world.peek(i, &world.slots[i].disk)))
+        && (world.faults.os_durability || is_complete(&world.peek(i, &world.hosts[i].disk)))
 }
 
 /// Whether a node is the only replica of some partition in a live layout.
@@ -156,7 +156,7 @@ impl Disks {
         Disks {
             mode,
             recovering: None,
-            contest: None,
+            race: None,
             loss_at: rng.random_range(FIRST_LOSS_US),
             rng,
         }
@@ -171,20 +171,20 @@ impl Disks {
         self.recovering
     }
 
-    /// Whether a node has not recovered yet, or a contest has split the network.
+    /// Whether a node has not recovered yet, or a race has split the network.
     pub(super) fn is_busy(&self) -> bool {
-        self.recovering.is_some() || self.contest.is_some()
+        self.recovering.is_some() || self.race.is_some()
     }
 
     /// The version of the two layouts that compete now.
     pub(super) fn contested_version(&self) -> Option<u64> {
-        let contest = self.contest.as_ref();
-        contest.map(|contest| contest.base.version() + 1)
+        let race = self.race.as_ref();
+        race.map(|race| race.base.version() + 1)
     }
 
     /// Whether this node may lose its data now.
     pub(super) fn may_lose(&self, world: &World, i: usize) -> bool {
-        let node = world.slots[i].node.as_ref();
+        let node = world.hosts[i].node.as_ref();
         let may_be_any = matches!(self.mode, Mode::Intact | Mode::Wiped);
         self.recovering.is_none()
             && (may_be_any || world.lost_disks.iter().all(|lost| *lost == i))
@@ -215,37 +215,37 @@ impl Disks {
             world.count("disk of a founder lost");
         }
         self.stop_with_loss(world, i);
-        let slot = &mut world.slots[i];
-        let copy = slot.copy.take().map(|(_, disk)| disk);
+        let host = &mut world.hosts[i];
+        let copy = host.copy.take().map(|(_, disk)| disk);
         let name = if copy.is_some() {
             "restored disk"
         } else {
             "empty disk"
         };
         // The driver reports no loss for a wiped directory.
-        slot.loss = copy.is_some().then_some(LossCause::Restored);
-        slot.is_replaced = true;
-        slot.disk = copy.unwrap_or_default();
+        host.loss = copy.is_some().then_some(LossCause::Restored);
+        host.is_replaced = true;
+        host.disk = copy.unwrap_or_default();
         world.count(name);
-        world.replaced = Some(Replaced {
+        world.replaced = Some(DiskReplacement {
             node: i,
             starts_at: world.now + down_us,
             has_late_layouts: down_us > 0 && self.rng.random_bool(0.5),
         });
-        world.plan(down_us, Happening::Start(i));
+        world.schedule(down_us, Event::Start(i));
     }
 
     fn lose_unsynced_data(&mut self, world: &mut World, i: usize, down_us: u64) {
         self.stop_with_loss(world, i);
-        world.slots[i].loss = Some(LossCause::Unsynced);
-        world.plan(down_us, Happening::Start(i));
+        world.hosts[i].loss = Some(LossCause::Unsynced);
+        world.schedule(down_us, Event::Start(i));
         world.count("unsynced data lost");
     }
 
     /// Corrupts a record, a Merkle leaf, and a dot clock or an acceptor row, each with some chance.
     fn corrupt(&mut self, world: &mut World, i: usize, down_us: u64) {
         world.lost_disks.insert(i);
-        if self.rng.random_bool(0.7) && world.corrupt_or_lose_record(i, Accident::Corruption) {
+        if self.rng.random_bool(0.7) && world.corrupt_or_lose_record(i, FaultKind::Corruption) {
             world.count("corrupt record");
         }
         if self.rng.random_bool(0.3) && world.corrupt_entry(i) {
@@ -258,27 +258,27 @@ impl Disks {
         };
         if world.crash_and_corrupt(i, family, prefix.as_bytes()) {
             self.recovering = Some(i);
-            world.plan(down_us, Happening::Start(i));
+            world.schedule(down_us, Event::Start(i));
             world.count(name);
         }
     }
 
-    fn continue_contest(&mut self, world: &mut World, mut contest: Contest) {
-        contest.stage = match contest.stage {
-            Stage::FirstVote if self.may_lose(world, contest.voter) => {
-                self.replace(world, contest.voter, 0);
-                contest.split(world, true);
+    fn continue_race(&mut self, world: &mut World, mut race: LayoutRace) {
+        race.stage = match race.stage {
+            Stage::FirstVote if self.may_lose(world, race.voter) => {
+                self.replace(world, race.voter, 0);
+                race.split(world, true);
                 Stage::Restart
             }
             Stage::Restart => {
-                contest.apply_at(world, contest.sides[1][0]);
+                race.apply_at(world, race.sides[1][0]);
                 world.count("rival layout after a loss");
                 Stage::SecondVote
             }
             Stage::FirstVote | Stage::SecondVote => return world.network.heal(),
         };
-        contest.stage_ends_at = world.now + STAGE_US;
-        self.contest = Some(contest);
+        race.stage_ends_at = world.now + STAGE_US;
+        self.race = Some(race);
     }
 
     /// Notes a recovery, and takes the next step that is due.
@@ -287,13 +287,13 @@ impl Disks {
             let has_left = world.all_installed_run() && !world.is_in_a_live_layout(*i);
             has_left || has_recovered(world, *i, newest)
         });
-        if let Some(contest) = self.contest.take_if(|c| c.stage_ends_at <= world.now) {
-            return self.continue_contest(world, contest);
+        if let Some(race) = self.race.take_if(|c| c.stage_ends_at <= world.now) {
+            return self.continue_race(world, race);
         }
         if self.mode == Mode::Restored {
-            for slot in world.slots.iter_mut().filter(|slot| slot.node.is_some()) {
-                if slot.copy.is_none() && self.rng.random_bool(0.1) {
-                    slot.copy = Some((world.now, slot.disk.copy()));
+            for host in world.hosts.iter_mut().filter(|host| host.node.is_some()) {
+                if host.copy.is_none() && self.rng.random_bool(0.1) {
+                    host.copy = Some((world.now, host.disk.copy()));
                 }
             }
         }
@@ -309,7 +309,7 @@ impl Disks {
         let weight = |i: &usize| if is_founder(i) { 4 } else { 1 };
         let victim = members.choose_weighted(&mut self.rng, weight);
         let victim = *victim.expect("a layout has nodes");
-        let lacks_copy = self.mode == Mode::Restored && world.slots[victim].copy.is_none();
+        let lacks_copy = self.mode == Mode::Restored && world.hosts[victim].copy.is_none();
         if lacks_copy || !self.may_lose(world, victim) {
             self.loss_at = world.now + self.rng.random_range(0..10 * POLL_US);
             return;
@@ -324,17 +324,17 @@ impl Disks {
         if self.rng.random_bool(0.25) {
             let side = Vec::from_iter((0..NODES_MAX).map(|i| i == victim));
             world.network.split(&side);
-            world.plan(down_us + STARTING_US, Happening::Heal);
+            world.schedule(down_us + STARTING_US, Event::Heal);
         }
     }
 
-    /// Begins a [`Contest`] for the next layout, if possible. Returns whether it did.
-    pub(super) fn begin_contest(&mut self, world: &mut World, newest: &Layout) -> bool {
+    /// Begins a [`LayoutRace`] for the next layout, if possible. Returns whether it did.
+    pub(super) fn begin_race(&mut self, world: &mut World, newest: &Layout) -> bool {
         let members = members_of(newest);
         let voter = *members.choose(&mut self.rng).expect("a layout has nodes");
         if self.mode == Mode::Wiped && members.len() >= 3 && self.may_lose(world, voter) {
-            self.contest = Some(Contest::begin(world, newest, voter));
+            self.race = Some(LayoutRace::begin(world, newest, voter));
         }
-        self.contest.is_some()
+        self.race.is_some()
     }
 }

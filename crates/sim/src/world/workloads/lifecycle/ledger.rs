@@ -67,10 +67,10 @@ fn members(world: &World) -> Vec<usize> {
 fn all_have(world: &World, entry: Option<&BucketEntry>) -> bool {
     let has = |node: &Node| entry_at(node).as_ref() == entry;
     let members = members(world);
-    let slots = || members.iter().map(|i| (*i, &world.slots[*i]));
+    let hosts = || members.iter().map(|i| (*i, &world.hosts[*i]));
     world.all_installed_run()
-        && slots().all(|(_, slot)| slot.node.as_ref().is_some_and(has))
-        && (world.faults.os_durability || slots().all(|(i, s)| has(&world.peek(i, &s.disk))))
+        && hosts().all(|(_, host)| host.node.as_ref().is_some_and(has))
+        && (world.faults.os_durability || hosts().all(|(i, s)| has(&world.peek(i, &s.disk))))
 }
 
 impl Ledger {
@@ -90,7 +90,7 @@ impl Ledger {
         };
         let properties = incarnation.entry.properties.as_ref();
         let is_linearizable = properties.is_some_and(|p| p.consistency.is_linearizable());
-        let is_safe = |put: &&Sent<Op>| {
+        let is_safe = |put: &&LoggedRequest<Op>| {
             let is_during_put = |loss: &Loss| (put.start..=put.end).contains(&loss.at);
             let disaster = world.disaster.as_ref();
             disaster.is_none_or(|disaster| disaster.is_before(put.start))
@@ -102,7 +102,7 @@ impl Ledger {
         puts.filter(is_safe).map(|put| put.key.clone()).collect()
     }
 
-    fn puts_from(&self, first: usize) -> impl Iterator<Item = &Sent<Op>> {
+    fn puts_from(&self, first: usize) -> impl Iterator<Item = &LoggedRequest<Op>> {
         let sent = self.log.sent[first..].iter();
         sent.filter(|sent| sent.op == Op::Put)
     }
@@ -152,7 +152,7 @@ impl Ledger {
         let Some(&asked) = members(world).choose(&mut self.rng) else {
             return;
         };
-        let Some(node) = &world.slots[asked].node else {
+        let Some(node) = &world.hosts[asked].node else {
             return;
         };
         let entry = entry_at(node);
@@ -193,7 +193,7 @@ impl Workload for Ledger {
             return;
         }
         let gap_us = self.rng.random_range(0..GAP_US_MAX);
-        world.plan(gap_us, Happening::Begin(CALLERS, client));
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
         match &self.state {
             State::InUse(incarnation) if world.now < incarnation.ends_at => self.put_or_get(world),
             _ => self.administer(world),
@@ -235,7 +235,7 @@ impl Workload for Ledger {
             return;
         };
         for i in members(world) {
-            let entry = world.slots[i].node.as_ref().and_then(entry_at);
+            let entry = world.hosts[i].node.as_ref().and_then(entry_at);
             let properties = entry.and_then(|entry| entry.properties);
             if properties != incarnation.entry.properties {
                 let why = format!("at rest, node {i} has other properties of {LEDGER}");

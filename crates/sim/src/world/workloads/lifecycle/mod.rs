@@ -13,7 +13,7 @@ mod ledger;
 mod outage;
 mod plans;
 
-pub(in crate::world) use self::disks::Replaced;
+pub(in crate::world) use self::disks::DiskReplacement;
 use self::disks::{Disks, Mode};
 pub(super) use self::ledger::Ledger;
 pub(super) use self::outage::Outage;
@@ -70,7 +70,7 @@ impl World {
     /// Sets the limits of a seed, and removes the nodes that are not admitted yet.
     pub(in crate::world) fn prepare_lifecycle(&mut self, seed: u64) {
         match Disks::new(seed).mode() {
-            Mode::Corrupted => self.possible_accidents.push(Accident::Corruption),
+            Mode::Corrupted => self.possible_faults.push(FaultKind::Corruption),
             Mode::Unsynced => self.faults.os_durability = true,
             _ => {}
         }
@@ -90,7 +90,7 @@ impl World {
     }
 
     fn running(&self) -> impl Iterator<Item = &Node> {
-        self.slots.iter().filter_map(|slot| slot.node.as_ref())
+        self.hosts.iter().filter_map(|host| host.node.as_ref())
     }
 
     fn all_installed_run(&self) -> bool {
@@ -105,7 +105,7 @@ impl World {
 }
 
 /// A change that the operator repeats until a layout of its version is chosen.
-struct Pending {
+struct PendingChange {
     apply: ApplyLayout,
     send_at: u64,
     /// The caller id of the latest attempt.
@@ -120,12 +120,12 @@ pub(super) struct Operator {
     disks: Disks,
     /// The latest layout that any node has used.
     newest: Layout,
-    pending: Option<Pending>,
+    pending: Option<PendingChange>,
     /// The latest version for which a proposal was sent and then given up. It may still be chosen.
     abandoned_version: u64,
     next_caller: u64,
     /// The faults of the seed, until they begin.
-    faults: Option<Faults>,
+    faults: Option<FaultModel>,
     /// When the operator began. `None` while it waits for the first buckets.
     began_at: Option<u64>,
     /// How long the operator works before the faults begin, in microseconds.
@@ -180,7 +180,7 @@ impl Operator {
     }
 
     fn propose(&mut self, send_at: u64, apply: ApplyLayout) {
-        self.pending = Some(Pending {
+        self.pending = Some(PendingChange {
             apply,
             send_at,
             caller: 0,
@@ -212,8 +212,7 @@ impl Operator {
         }
         let is_settled =
             self.abandoned_version <= self.newest.version() && world.no_change_is_left();
-        if is_settled && self.rng.random_bool(0.1) && self.disks.begin_contest(world, &self.newest)
-        {
+        if is_settled && self.rng.random_bool(0.1) && self.disks.begin_race(world, &self.newest) {
             return;
         }
         if is_settled
@@ -237,12 +236,12 @@ impl Operator {
     }
 
     fn resume_change(&mut self, world: &mut World) {
-        let is_paused = |slot: &Slot| {
-            let node = slot.node.as_ref();
+        let is_paused = |host: &Host| {
+            let node = host.node.as_ref();
             node.is_some_and(|node| node.layouts().throttle.is_paused())
         };
         if self.resume_at <= world.now
-            && let Some(node) = world.slots.iter().position(is_paused)
+            && let Some(node) = world.hosts.iter().position(is_paused)
         {
             self.resume_at = world.now + 5 * POLL_US;
             world.set_throttle(node, None);
@@ -252,7 +251,7 @@ impl Operator {
     /// Stops the nodes that have left the cluster and delivered their hints.
     fn stop_removed_nodes(&self, world: &mut World) {
         for i in world.installed() {
-            let node = world.slots[i].node.as_ref();
+            let node = world.hosts[i].node.as_ref();
             if self.planner.has_been_member(i)
                 && !world.is_in_a_live_layout(i)
                 && world.all_installed_run()
@@ -274,7 +273,7 @@ impl Operator {
     fn work(&mut self, world: &mut World, elapsed_us: u64) {
         if let Some(faults) = self.faults.take_if(|_| elapsed_us >= self.calm_us) {
             world.faults = faults;
-            world.plan_accident();
+            world.schedule_fault();
         }
         self.stop_removed_nodes(world);
         self.resume_change(world);
@@ -302,14 +301,14 @@ impl Workload for Operator {
 
     /// Holds back the faults, so that a cluster gets a history even if they allow no change.
     fn start(&mut self, world: &mut World) {
-        let healthy = Faults {
+        let healthy = FaultModel {
             os_durability: world.faults.os_durability,
             parked_us_max: world.faults.parked_us_max,
             region_delay_us: world.faults.region_delay_us,
-            ..Faults::none()
+            ..FaultModel::none()
         };
         self.faults = Some(std::mem::replace(&mut world.faults, healthy));
-        world.plan(POLL_US, Happening::Begin(CALLERS, 0));
+        world.schedule(POLL_US, Event::Begin(CALLERS, 0));
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
@@ -318,7 +317,7 @@ impl Workload for Operator {
             if !world.healing {
                 self.resume_change(world);
                 world.force_layout();
-                world.plan(disaster::FORCE_EVERY_US, Happening::Begin(CALLERS, client));
+                world.schedule(disaster::FORCE_EVERY_US, Event::Begin(CALLERS, client));
             }
             return;
         }
@@ -329,7 +328,7 @@ impl Workload for Operator {
         }
         self.send_pending(world);
         if !world.healing || self.pending.is_some() {
-            world.plan(POLL_US, Happening::Begin(CALLERS, client));
+            world.schedule(POLL_US, Event::Begin(CALLERS, client));
         }
     }
 

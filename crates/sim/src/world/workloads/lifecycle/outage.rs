@@ -16,7 +16,7 @@ pub(in crate::world) struct Outage {
 impl Outage {
     /// Notes the end of a request that began at `start`. `error` describes its failure.
     pub(in crate::world) fn note(&mut self, world: &mut World, start: u64, error: Option<&str>) {
-        // A disk that hangs is a fault, although it is no accident.
+        // A disk that hangs is a fault, although it is not injected by kind.
         let may_hang = world.faults.parked_us_max > OUTAGE_US_MAX;
         let is_calm = start >= world.calm_from && !world.healing && !may_hang;
         let Some(error) = error.filter(|_| is_calm) else {

@@ -77,7 +77,7 @@ fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayout) -> bool {
     let Ok(next) = newest.next_altered(apply.nodes.clone(), &apply.alterations) else {
         return false;
     };
-    let fewest = if world.possible_accidents.contains(&Accident::ClockJump) {
+    let fewest = if world.possible_faults.contains(&FaultKind::ClockJump) {
         MAJORITY_MEMBERS_MIN.min(newest.nodes().len())
     } else {
         1
@@ -211,7 +211,7 @@ impl Planner {
         let mut survivors = newest.nodes().to_vec();
         survivors.retain(|node| !lost.contains(&(node.id.0 as usize)));
         let is_intact = |spec: &NodeSpec| {
-            let node = world.slots[spec.id.0 as usize].node.as_ref();
+            let node = world.hosts[spec.id.0 as usize].node.as_ref();
             node.is_some_and(|node| {
                 node.state() == LifecycleState::Active && node.layouts().newest() == newest
             })

@@ -51,7 +51,7 @@ fn acquire(id: String, waits: bool) -> LockOperation {
 
 impl Locks {
     /// Also lets `others` create the bucket of the lock.
-    pub(in crate::world) fn beside(seed: u64, others: &mut Linearizable) -> Self {
+    pub(in crate::world) fn beside(seed: u64, others: &mut LinearizableClients) -> Self {
         others.missing.insert(bucket_of(BucketKind::Register), None);
         Locks {
             rng: stream(seed, 54),
@@ -102,7 +102,7 @@ impl Workload for Locks {
 
     fn start(&mut self, world: &mut World) {
         for number in 0..self.clients.len() {
-            world.plan(CREATE_US, Happening::Begin(CALLERS, number));
+            world.schedule(CREATE_US, Event::Begin(CALLERS, number));
         }
     }
 
@@ -112,7 +112,7 @@ impl Workload for Locks {
         }
         let operation = self.draw_operation(world.now, number);
         let Some(mut operation) = operation.filter(|_| !world.needs(Need::TimeToCreate)) else {
-            return world.plan(CREATE_US, Happening::Begin(CALLERS, number));
+            return world.schedule(CREATE_US, Event::Begin(CALLERS, number));
         };
         if let LockOperation::Acquire { client, .. } = &mut operation
             && world.profile.mutant == Some(Mutant::ProlongLeases)
@@ -154,7 +154,7 @@ impl Workload for Locks {
                 }
             }
             let pause_us = self.rng.random_range(0..LEASE_US / 2);
-            world.plan(pause_us, Happening::Begin(CALLERS, number));
+            world.schedule(pause_us, Event::Begin(CALLERS, number));
         }
     }
 
@@ -164,7 +164,7 @@ impl Workload for Locks {
 
     fn check(&mut self, world: &mut World) {
         // Each new term restarts the leases, and the first attempt may begin one.
-        let terms = |world: &World| world.events.get(&Event::BallotPrepared).copied();
+        let terms = |world: &World| world.events.get(&NodeEvent::BallotPrepared).copied();
         for _ in 0..5 {
             let before = terms(world);
             world.run_for(LEASE_US);

@@ -2,7 +2,7 @@
 //! `locks`. In `lifecycle`, it runs beside others, and that profile controls faults and layouts.
 //!
 //! The faults begin once the buckets exist. A few clients then work on two objects. They send their
-//! requests in bursts, and each accident happens during a burst, so that it interrupts a round.
+//! requests in bursts, and each fault happens during a burst, so that it interrupts a round.
 //!
 //! - The history of each object is linearizable, and its fencing tokens rise (`checker`).
 //! - No replica merges an entry that is not chosen (`proposals`).
@@ -86,7 +86,7 @@ pub(in crate::world) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
 /// What a client tries to get done. In the profile `linearizable-cuts`, it tries until it succeeds.
 #[derive(Clone, Copy)]
 struct Task {
-    /// The position of its object in [`Linearizable::current`].
+    /// The position of its object in [`LinearizableClients::current`].
     slot: usize,
     writes: bool,
     /// The reservation of a script.
@@ -98,7 +98,7 @@ struct Task {
 }
 
 /// A request that waits for its answer.
-struct Pending {
+struct PendingRequest {
     client: usize,
     task: Task,
     object: usize,
@@ -111,21 +111,21 @@ struct Pending {
 }
 
 /// The clients and the operator.
-pub(super) struct Linearizable {
+pub(super) struct LinearizableClients {
     rng: ChaCha12Rng,
     objects: Vec<Object>,
     /// The objects on which the clients work now.
     current: [usize; 2],
     /// The task with which each client goes on, if it does not draw a new one.
     tasks: [Option<Task>; CLIENTS],
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
     /// The buckets that do not exist yet, with the last answer to their creation.
     missing: BTreeMap<String, Option<Answer>>,
     /// The bucket of each creation, by caller id.
     creations: BTreeMap<u64, String>,
     /// The faults of the seed, until they begin.
-    faults: Option<Faults>,
+    faults: Option<FaultModel>,
     /// When the clients end. `None` until they have begun.
     ends_at: Option<u64>,
     has_ended: bool,
@@ -160,7 +160,7 @@ fn creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
     set_bucket(bucket_of(kind), changes)
 }
 
-impl Linearizable {
+impl LinearizableClients {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = stream(seed, 52);
         let objects = Vec::from_iter((0..2).map(|number| {
@@ -169,7 +169,7 @@ impl Linearizable {
         }));
         let keys = objects.iter().flat_map(|object| &object.keys);
         let missing = keys.map(|(bucket, _)| (bucket.clone(), None)).collect();
-        Linearizable {
+        LinearizableClients {
             rng,
             objects,
             current: [0, 1],
@@ -197,7 +197,7 @@ impl Linearizable {
     }
 
     fn create_buckets(&mut self, world: &mut World) {
-        world.plan(CREATE_US, Happening::Begin(CALLERS, OPERATOR));
+        world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
         for kind in BucketKind::ALL {
             if self.missing.contains_key(&bucket_of(kind)) {
                 let (caller, request) = (self.new_caller(), creation(world, kind, self.copies));
@@ -217,7 +217,7 @@ impl Linearizable {
         };
         self.ends_at = Some(world.now + work_us);
         for client in 0..=OPERATOR {
-            world.plan(first_us, Happening::Begin(CALLERS, client));
+            world.schedule(first_us, Event::Begin(CALLERS, client));
         }
         let Some(faults) = self.faults.take() else {
             return;
@@ -228,11 +228,11 @@ impl Linearizable {
         for burst in 0..WORK_US / BURST_GAP_US {
             if self.rng.random_bool(chance) {
                 let at_us = first_us + burst * BURST_GAP_US + self.rng.random_range(0..write_us);
-                world.plan(at_us, Happening::Accident);
+                world.schedule(at_us, Event::Fault);
             }
         }
-        world.faults = Faults {
-            accident_gap_us: NEVER_US,
+        world.faults = FaultModel {
+            fault_gap_us: NEVER_US,
             ..faults
         };
         (world.applied_at, world.change_gap_us) = (0, CHANGE_GAP_US);
@@ -243,14 +243,14 @@ impl Linearizable {
 
     /// Cuts one link or crashes a minority, or ends that fault.
     fn toggle_cut(&mut self, world: &mut World) {
-        let nodes = world.slots.len();
+        let nodes = world.hosts.len();
         if self.is_cut {
             world.network.heal();
             for node in 0..nodes {
-                world.plan(0, Happening::Start(node));
+                world.schedule(0, Event::Start(node));
             }
         } else if !world.is_operator_free() {
-            return world.plan(BURST_GAP_US, Happening::Begin(CALLERS, OPERATOR));
+            return world.schedule(BURST_GAP_US, Event::Begin(CALLERS, OPERATOR));
         } else {
             let one = self.rng.random_range(0..nodes);
             let other = (one + self.rng.random_range(1..nodes)) % nodes;
@@ -267,7 +267,7 @@ impl Linearizable {
         }
         (self.is_cut, self.cut_changed_at) = (!self.is_cut, world.now);
         let delay_us = if self.is_cut { CUT_US } else { BURST_GAP_US };
-        world.plan(delay_us, Happening::Begin(CALLERS, OPERATOR));
+        world.schedule(delay_us, Event::Begin(CALLERS, OPERATOR));
     }
 
     fn draw_node(&mut self, world: &World) -> usize {
@@ -311,7 +311,7 @@ impl Linearizable {
         } else {
             object.draw_read(&mut self.rng, task.reservation)
         };
-        let pending = Pending {
+        let pending = PendingRequest {
             client,
             task,
             object: at,
@@ -325,7 +325,7 @@ impl Linearizable {
         self.send(world, pending);
     }
 
-    fn send(&mut self, world: &mut World, pending: Pending) {
+    fn send(&mut self, world: &mut World, pending: PendingRequest) {
         let timeout_ms = if world.profile.restarts {
             TIMEOUT_MS_MAX
         } else if world.profile.cuts || (world.profile.lifecycle && world.calm_from <= world.now) {
@@ -342,7 +342,7 @@ impl Linearizable {
     }
 
     /// Checks that a request has not failed or taken too long, if the profile promises that.
-    fn check_liveness(&self, world: &mut World, pending: &Pending, answer: Option<&Answer>) {
+    fn check_liveness(&self, world: &mut World, pending: &PendingRequest, answer: Option<&Answer>) {
         let Task { node, epoch, .. } = pending.task;
         if epoch.is_none() || world.running_epoch(node) != epoch || world.healing {
             return;
@@ -351,7 +351,7 @@ impl Linearizable {
         let has_failed = answer.is_none_or(restarts::is_failure_of_restart);
         let since = pending.task.since.max(self.cut_changed_at);
         let why = if world.profile.restarts && !is_restarted && has_failed {
-            "has failed during a handover".to_owned()
+            "has failed during an ownership transfer".to_owned()
         } else if world.profile.cuts && world.now > since + RECOVERY_US_MAX {
             format!("ends too late, because its client has tried since {since}")
         } else {
@@ -363,7 +363,12 @@ impl Linearizable {
     }
 
     /// Ends a request with its answer, or without one if the client gives up.
-    fn end_request(&mut self, world: &mut World, mut pending: Pending, answer: Option<Answer>) {
+    fn end_request(
+        &mut self,
+        world: &mut World,
+        mut pending: PendingRequest,
+        answer: Option<Answer>,
+    ) {
         self.check_liveness(world, &pending, answer.as_ref());
         let (object, id) = (&mut self.objects[pending.object], pending.id);
         object.history[id].end = world.now;
@@ -412,7 +417,7 @@ impl Linearizable {
     }
 
     /// Plans the next request of a client.
-    fn plan_next(&mut self, world: &mut World, last: &Pending, status: Status) {
+    fn plan_next(&mut self, world: &mut World, last: &PendingRequest, status: Status) {
         let task = last.task;
         let has_failed = matches!(status, Status::Refused | Status::Unknown);
         let is_running = task.epoch.is_some() && world.running_epoch(task.node) == task.epoch;
@@ -429,11 +434,11 @@ impl Linearizable {
         }
         let pause_us = if waits { until_burst_us(world) } else { 0 };
         let pause_us = pause_us + self.rng.random_range(1..1_000);
-        world.plan(pause_us, Happening::Begin(CALLERS, last.client));
+        world.schedule(pause_us, Event::Begin(CALLERS, last.client));
     }
 }
 
-impl Workload for Linearizable {
+impl Workload for LinearizableClients {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -442,19 +447,19 @@ impl Workload for Linearizable {
     fn start(&mut self, world: &mut World) {
         if world.profile.lifecycle {
             self.copies = self.rng.random_bool(0.4).then_some(1);
-            return world.plan(CREATE_US, Happening::Begin(CALLERS, OPERATOR));
+            return world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
         }
-        let healthy = Faults {
+        let healthy = FaultModel {
             os_durability: world.faults.os_durability,
             parked_us_max: world.faults.parked_us_max,
-            ..Faults::none()
+            ..FaultModel::none()
         };
         self.faults = Some(std::mem::replace(&mut world.faults, healthy));
         world.applied_at = NEVER_US;
         if world.profile.moves {
             moves::skew_clocks(world);
         }
-        world.plan(CREATE_US, Happening::Begin(CALLERS, OPERATOR));
+        world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
@@ -468,7 +473,7 @@ impl Workload for Linearizable {
             return;
         }
         if client != OPERATOR && self.moves.pauses_clients {
-            world.plan(moves::POLL_US, Happening::Begin(CALLERS, client));
+            world.schedule(moves::POLL_US, Event::Begin(CALLERS, client));
         } else if client != OPERATOR {
             self.begin_request(world, client);
         } else if !self.missing.is_empty() {

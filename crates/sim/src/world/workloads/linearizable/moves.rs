@@ -43,7 +43,7 @@ pub(super) fn skew_clocks(world: &mut World) {
     let most_ms = (SKEW_US / 2_000) as i64;
     for (nodes, offset_ms) in [(FIRST, most_ms), (SECOND, -most_ms)] {
         for node in nodes {
-            world.slots[node].offset_ms = offset_ms;
+            world.hosts[node].offset_ms = offset_ms;
             world.send_host_stats(node);
         }
     }
@@ -93,7 +93,7 @@ impl Change {
 
     fn is_complete(&self, world: &World) -> bool {
         self.members.iter().all(|member| {
-            let node = world.slots[*member].node.as_ref();
+            let node = world.hosts[*member].node.as_ref();
             node.is_some_and(|node| node.layouts().current.version() == self.version)
         })
     }
@@ -106,7 +106,7 @@ impl Moves {
             (self.pauses_clients, self.pause_at, self.has_moved) = (false, None, true);
             if let Some(zombie) = change.zombie {
                 let is_beside = |node| node == zombie || node == change.members[0];
-                let side = Vec::from_iter((0..world.slots.len()).map(is_beside));
+                let side = Vec::from_iter((0..world.hosts.len()).map(is_beside));
                 world.network.split(&side);
                 return world.count("zombie with a majority");
             }
@@ -122,6 +122,6 @@ impl Moves {
             change.apply(world);
             self.change = Some(change);
         }
-        world.plan(POLL_US, Happening::Begin(CALLERS, OPERATOR));
+        world.schedule(POLL_US, Event::Begin(CALLERS, OPERATOR));
     }
 }

@@ -88,7 +88,7 @@ pub(super) fn bucket_of(kind: BucketKind) -> String {
 
 /// A state that some client has seen, with the context of the object's first key.
 #[derive(Clone, Default)]
-struct Seen {
+struct ObservedState {
     state: u64,
     context: Bytes,
 }
@@ -102,7 +102,7 @@ pub(super) struct Object {
     /// Whether a forced change has voided its guarantees. It must only become readable again.
     pub(super) is_voided: bool,
     /// All clients share these, so that their conditions compete. The latest is last.
-    seen: Vec<Seen>,
+    seen: Vec<ObservedState>,
 }
 
 /// The sum of the numbers in a text with commas.
@@ -173,7 +173,7 @@ impl Object {
             keys: keys.collect(),
             history: Vec::new(),
             is_voided: false,
-            seen: vec![Seen::default()],
+            seen: vec![ObservedState::default()],
         }
     }
 
@@ -229,7 +229,7 @@ impl Object {
         let keys = match self.purpose {
             // Most clients wait until the lease has expired.
             Purpose::Lease if rng.random_bool(0.9) => {
-                vec![self.put(rng, Some(&Seen::default()), op)]
+                vec![self.put(rng, Some(&ObservedState::default()), op)]
             }
             Purpose::Register | Purpose::Lww | Purpose::Lease => vec![self.put(rng, seen, op)],
             Purpose::RedisLock => vec![self.lock(rng, op)],
@@ -259,7 +259,7 @@ impl Object {
     }
 
     /// A put or a delete of a whole value, on condition that the key has what was `seen`.
-    fn put(&self, rng: &mut ChaCha12Rng, seen: Option<&Seen>, op: &mut Op) -> KeyWrite {
+    fn put(&self, rng: &mut ChaCha12Rng, seen: Option<&ObservedState>, op: &mut Op) -> KeyWrite {
         // The comma hides the value from the checks of expiry times, which allow no time for
         // rounds of Paxos.
         let value = quorate_protocol::Value::new(format!(",{}", self.next_bit()));
@@ -307,7 +307,12 @@ impl Object {
     }
 
     /// An increment. Its bound allows no greater total than what was `seen`.
-    fn increment(&self, rng: &mut ChaCha12Rng, seen: Option<&Seen>, op: &mut Op) -> KeyWrite {
+    fn increment(
+        &self,
+        rng: &mut ChaCha12Rng,
+        seen: Option<&ObservedState>,
+        op: &mut Op,
+    ) -> KeyWrite {
         let by = self.next_bit() as i64;
         op.effect = Effect::Add;
         let operation = match seen {
@@ -326,7 +331,7 @@ impl Object {
     }
 
     /// An addition to all keys, on condition that the first one has what was `seen`.
-    fn add(&self, seen: Option<&Seen>, op: &mut Op) -> Vec<KeyWrite> {
+    fn add(&self, seen: Option<&ObservedState>, op: &mut Op) -> Vec<KeyWrite> {
         let number = self.next_bit();
         let increment = || Operation::Increment(number as i64);
         let operations = |kind: BucketKind| match kind {
@@ -422,7 +427,7 @@ impl Object {
             && (state == 0 || !first.context().is_empty())
         {
             let context = first.context().clone();
-            self.seen.push(Seen { state, context });
+            self.seen.push(ObservedState { state, context });
         }
         Ok(())
     }

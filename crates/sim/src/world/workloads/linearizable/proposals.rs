@@ -8,7 +8,7 @@ use super::objects::bucket_of;
 use super::*;
 
 /// A value that an acceptor has received before a majority had it.
-struct Unchosen {
+struct UnchosenValue {
     node: usize,
     change: KeyChange,
     dot: Dot,
@@ -23,7 +23,7 @@ pub(super) struct Proposals {
     /// The smallest majority that may have chosen each value. Layout changes alter it.
     majorities: BTreeMap<Dot, usize>,
     /// The values of the last message. They are checked after the node has handled it.
-    unchosen: Vec<Unchosen>,
+    unchosen: Vec<UnchosenValue>,
     /// The replica sets of all buckets so far.
     sets: BTreeMap<ReplicaSetId, ReplicaSet>,
     /// The requests whose rejections a mutant turns into votes, with their senders.
@@ -35,13 +35,13 @@ fn dots_of(record: &Bytes) -> Vec<Dot> {
     record.live().iter().map(|value| value.range.dot).collect()
 }
 
-impl Unchosen {
+impl UnchosenValue {
     fn is_stored(&self, world: &World) -> bool {
         let id = self.change.bucket.with_generation(0);
         let mut buckets = BucketKind::ALL.into_iter().map(bucket_of);
         let bucket = buckets.find(|name| BucketId::new(name, 0) == id);
         let key = String::from_utf8_lossy(&self.change.key);
-        let (Some(bucket), Some(node)) = (bucket, &world.slots[self.node].node) else {
+        let (Some(bucket), Some(node)) = (bucket, &world.hosts[self.node].node) else {
             return false;
         };
         let stored = node.inspect().stored(&bucket, &key);
@@ -59,7 +59,7 @@ impl Proposals {
         let Some(set) = self.sets.get(&vnode.set) else {
             return 1;
         };
-        let nodes = [from, to].map(|i| world.slots[i].node.as_ref());
+        let nodes = [from, to].map(|i| world.hosts[i].node.as_ref());
         let layouts = nodes.iter().flatten().flat_map(|node| node.layouts().all());
         let replicas = layouts.map(|layout| layout.primaries(vnode.partition, set).len());
         replicas.min().unwrap_or(0) / 2 + 1
@@ -95,7 +95,7 @@ impl Proposals {
                 }
                 voters.insert(to);
                 if voters.len() < majority {
-                    self.unchosen.push(Unchosen {
+                    self.unchosen.push(UnchosenValue {
                         node: to,
                         change: change.clone(),
                         dot,
@@ -113,7 +113,7 @@ impl Proposals {
         match message {
             Message::Replica(id, header, ReplicaRequest::Consensus(asked)) => {
                 if mutant == Mutant::UnfencedVote
-                    && let Some(node) = &world.slots[to].node
+                    && let Some(node) = &world.hosts[to].node
                 {
                     header.layout_version = node.layouts().newest().version();
                 }

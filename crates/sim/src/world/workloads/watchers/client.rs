@@ -75,7 +75,7 @@ fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
 
 /// What a client has got of one key.
 #[derive(Default)]
-struct Heard {
+struct KeyState {
     /// The time of the latest event.
     at: u64,
     shown: Writes,
@@ -86,7 +86,7 @@ struct Heard {
 #[derive(Default)]
 pub(super) struct Client {
     pub(super) values: Values,
-    heard: BTreeMap<String, Heard>,
+    keys: BTreeMap<String, KeyState>,
 }
 
 impl Client {
@@ -105,9 +105,9 @@ impl Client {
             self.values
                 .insert(key.to_owned(), comparable(content.clone()));
         }
-        let heard = self.heard.entry(key.to_owned()).or_default();
-        let back = shown.dots().find(|dot| heard.removed.contains(*dot));
-        let before = std::mem::replace(&mut heard.shown, shown);
+        let state = self.keys.entry(key.to_owned()).or_default();
+        let back = shown.dots().find(|dot| state.removed.contains(*dot));
+        let before = std::mem::replace(&mut state.shown, shown);
         // A node whose clock is behind may show an expired value again.
         let may_have_expired = before
             .expires_ms
@@ -115,16 +115,16 @@ impl Client {
         if !may_have_expired && has_no_shortening(world, bucket, key) {
             let removed = before
                 .dots()
-                .filter(|dot| !heard.shown.ranges.contains(*dot));
-            heard.removed.join(&removed.collect());
+                .filter(|dot| !state.shown.ranges.contains(*dot));
+            state.removed.join(&removed.collect());
         }
-        heard.at = world.now;
+        state.at = world.now;
         back
     }
 
     /// Whether the client has got an event about this key since this time.
-    pub(super) fn has_heard(&self, key: &str, since: u64) -> bool {
-        self.heard.get(key).is_some_and(|heard| heard.at >= since)
+    pub(super) fn has_event_since(&self, key: &str, since: u64) -> bool {
+        self.keys.get(key).is_some_and(|state| state.at >= since)
     }
 
     /// The keys of which the client has other values.

@@ -1,7 +1,7 @@
 //! A listener with one watch. It runs the real [`Watcher`] and [`Cursor`]. It polls the nodes as
 //! `quorate_notify::Feed` does, which cannot run here because it needs tokio.
 
-use quorate_notify::{Cursor, Event, Ticket, WatchError, Watcher};
+use quorate_notify::{Cursor, Event as WatchEvent, Ticket, WatchError, Watcher};
 use quorate_protocol::{LongPoll, Notification, NotifyAction, NotifyRequest, Position, Topic};
 
 use super::*;
@@ -21,7 +21,7 @@ enum Purpose {
 }
 
 /// A request that has no answer yet.
-struct Pending {
+struct PendingRequest {
     purpose: Purpose,
     node: usize,
     /// The epoch of the node. `None` if it was down.
@@ -57,7 +57,7 @@ pub(super) struct Listener {
     kept_sessions: BTreeMap<String, bool>,
     /// The nodes that the listener reads from and polls.
     sources: BTreeMap<usize, Source>,
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
     /// The latest wake-up that was planned.
     wake_at: u64,
@@ -77,7 +77,7 @@ impl Listener {
             rng: ChaCha12Rng::from_rng(rng),
             number,
             bucket: bucket.to_owned(),
-            beside: rng.random_range(0..world.slots.len()),
+            beside: rng.random_range(0..world.hosts.len()),
             is_near: rng.random_bool(0.7),
             listens,
             has_echoes: listens && rng.random_bool(0.5),
@@ -103,14 +103,14 @@ impl Listener {
         self.sources.clear();
         self.pending
             .retain(|_, p| matches!(p.purpose, Purpose::Probe));
-        *world.accidents.entry("watch: reconnect").or_default() += 1;
+        *world.counts.entry("watch: reconnect").or_default() += 1;
     }
 
     /// The next event for the client. If a notification follows at once, the next read may overtake
     /// the write that the last one has found.
-    pub(super) fn next_event(&mut self, now: Duration) -> Option<Event> {
+    pub(super) fn next_event(&mut self, now: Duration) -> Option<WatchEvent> {
         let event = self.cursor.next(&self.watcher)?;
-        if let Event::Key(key, _) = &event {
+        if let WatchEvent::Key(key, _) = &event {
             self.kept_sessions.entry(key.to_string()).or_insert(true);
             if self.has_echoes {
                 self.watcher.notify(now, key);
@@ -128,10 +128,10 @@ impl Listener {
     pub(super) fn tick(&mut self, world: &mut World) {
         for (caller, pending) in &self.pending {
             if world.now >= pending.until || world.running_epoch(pending.node) != pending.epoch {
-                world.plan(0, Happening::Return(*caller, None));
+                world.schedule(0, Event::Return(*caller, None));
             }
         }
-        let nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let nodes = world.hosts.iter().filter_map(|host| host.node.as_ref());
         let layouts = nodes.map(Node::described_layout);
         let layout = layouts.max_by_key(|layout| layout.version());
         // The listener polls other regions only if its own has no replicas.
@@ -190,7 +190,7 @@ impl Listener {
         let is_planned = (world.now + 1..=next_at).contains(&self.wake_at);
         if !is_planned && next_at < world.now + TICK_US {
             self.wake_at = next_at;
-            world.plan(next_at - world.now, Happening::Begin(CALLERS, self.number));
+            world.schedule(next_at - world.now, Event::Begin(CALLERS, self.number));
         }
     }
 
@@ -218,7 +218,7 @@ impl Listener {
         let until = world.now + PATIENCE_US;
         self.pending.insert(
             caller,
-            Pending {
+            PendingRequest {
                 purpose,
                 node,
                 epoch,
@@ -226,7 +226,7 @@ impl Listener {
             },
         );
         if epoch.is_none() {
-            world.plan(100, Happening::Return(caller, None));
+            world.schedule(100, Event::Return(caller, None));
         } else if let Some(delay) = self.delay(world, self.beside, node) {
             world.send_request(delay, node, Caller(caller), header, request);
         }
@@ -235,10 +235,7 @@ impl Listener {
     /// Brings an answer from its node to the listener.
     pub(super) fn carry(&mut self, world: &mut World, answered: NodeAnswer) {
         if let Some(delay) = self.delay(world, answered.node, self.beside) {
-            world.plan(
-                delay,
-                Happening::Return(answered.caller, Some(answered.answer)),
-            );
+            world.schedule(delay, Event::Return(answered.caller, Some(answered.answer)));
         }
     }
 
@@ -257,7 +254,7 @@ impl Listener {
         caller: u64,
         answer: Option<Answer>,
     ) -> Result<Option<Answer>, WatchError> {
-        let Some(Pending { purpose, node, .. }) = self.pending.remove(&caller) else {
+        let Some(PendingRequest { purpose, node, .. }) = self.pending.remove(&caller) else {
             return Ok(None);
         };
         let answer = answer.unwrap_or(Answer::Refused(Refusal::NO_NODE));

@@ -16,7 +16,7 @@
 mod client;
 mod listener;
 
-use quorate_notify::{Event, Target};
+use quorate_notify::{Event as WatchEvent, Target};
 
 use self::client::{Client, Values, comparable};
 use self::listener::Listener;
@@ -50,7 +50,7 @@ struct Watch {
     probed: Option<(u64, Values)>,
 }
 
-/// All watches of a seed. In [`Happening::Begin`], their numbers wake them, and [`PORTS`] is the
+/// All watches of a seed. In [`Event::Begin`], their numbers wake them, and [`PORTS`] is the
 /// tick.
 pub(super) struct Watchers {
     rng: ChaCha12Rng,
@@ -103,7 +103,7 @@ impl Watchers {
     }
 
     fn tick(&mut self, world: &mut World) {
-        world.plan(TICK_US, Happening::Begin(CALLERS, PORTS));
+        world.schedule(TICK_US, Event::Begin(CALLERS, PORTS));
         if self.watches.len() < PORTS && !world.healing {
             self.add_watch(world);
         }
@@ -129,7 +129,7 @@ impl Watch {
         while world.now >= self.busy_until
             && let Some(event) = self.listener.next_event(world.elapsed())
         {
-            let Event::Key(key, content) = event else {
+            let WatchEvent::Key(key, content) = event else {
                 self.is_ready = true;
                 continue;
             };
@@ -175,9 +175,10 @@ impl Watch {
         let found = found.filter(|(key, _)| self.target.contains(key));
         let found: Values = found.map(|(key, is)| (key, comparable(is))).collect();
         if let Some((since, before)) = before.filter(|_| are_healthy(world)) {
-            *world.accidents.entry("watch: probed").or_default() += 1;
+            *world.counts.entry("watch: probed").or_default() += 1;
             for key in self.client.differences(&found) {
-                if before.get(&key) == found.get(&key) && !self.client.has_heard(&key, since) {
+                if before.get(&key) == found.get(&key) && !self.client.has_event_since(&key, since)
+                {
                     self.report_stale(world, &format!("since {since}"), &key, &found);
                 }
             }
@@ -209,7 +210,7 @@ impl Watch {
         } else {
             "watch: by the timer"
         };
-        *world.accidents.entry(name).or_default() += 1;
+        *world.counts.entry(name).or_default() += 1;
     }
 
     fn report_stale(&self, world: &mut World, when: &str, key: &str, found: &Values) {
@@ -235,7 +236,7 @@ impl Workload for Watchers {
     }
 
     fn start(&mut self, world: &mut World) {
-        world.plan(START_US, Happening::Begin(CALLERS, PORTS));
+        world.schedule(START_US, Event::Begin(CALLERS, PORTS));
     }
 
     fn begin(&mut self, world: &mut World, listener: usize) {

@@ -2,7 +2,7 @@
 
 use super::clocks::JUMPS_MS;
 use super::*;
-use crate::faults::ACCIDENT_US_MAX;
+use crate::faults::FAULT_US_MAX;
 
 /// Minimum age of the copy that replaces a node's directory, in microseconds.
 const COPY_US_MIN: u64 = 300_000;
@@ -14,47 +14,47 @@ impl World {
     /// Stops a node's process at once. If `power` is true, unsynced data is lost too, except for a
     /// random prefix.
     pub(super) fn crash(&mut self, i: usize, power: bool) {
-        let pending = self.slots[i].disk.pending();
+        let pending = self.hosts[i].disk.pending();
         let keep = self
             .rng
             .random_range(0..=pending.last.0 - pending.durable_up_to.synced.0);
-        let slot = &mut self.slots[i];
+        let host = &mut self.hosts[i];
         if let Some(capacity) = self.capacities.get_mut(i) {
-            capacity.crash(&slot.missed);
+            capacity.crash(&host.missed);
         }
-        slot.node = None;
-        slot.paused = false;
-        slot.missed.clear();
+        host.node = None;
+        host.paused = false;
+        host.missed.clear();
         if power {
-            slot.disk.crash(keep as usize);
+            host.disk.crash(keep as usize);
         } else {
-            slot.disk.kill();
+            host.disk.kill();
         }
         self.note(b"crash", i, keep);
     }
 
     fn pause(&mut self, i: usize, duration_us: u64) {
-        if self.slots[i].node.is_some() && !self.slots[i].paused {
-            self.slots[i].paused = true;
-            self.plan(duration_us, Happening::Resume(i));
+        if self.hosts[i].node.is_some() && !self.hosts[i].paused {
+            self.hosts[i].paused = true;
+            self.schedule(duration_us, Event::Resume(i));
         }
     }
 
-    /// The node that goes on during the present hiccup of its region.
-    pub(super) fn spared_by_hiccup(&self) -> Option<usize> {
-        let (spared, until) = self.hiccup?;
+    /// The node that goes on during the present region pause of its region.
+    pub(super) fn spared_by_region_pause(&self) -> Option<usize> {
+        let (spared, until) = self.region_pause?;
         (self.now < until).then_some(spared)
     }
 
-    /// Pauses most other nodes in the region of this node. A hiccup begins only after the last one
-    /// has ended, and while all nodes are connected. So hiccups never add up to a stall.
-    fn hiccup(&mut self, spared: usize) {
-        if self.spared_by_hiccup().is_some() || !self.network.is_whole() {
+    /// Pauses most other nodes in this node's region. The previous pause must have ended and all
+    /// nodes must be connected, so that pauses never add up to a stall.
+    fn region_pause(&mut self, spared: usize) {
+        if self.spared_by_region_pause().is_some() || !self.network.is_whole() {
             return;
         }
-        let duration_us = self.rng.random_range(10_000..HICCUP_US_MAX);
-        self.hiccup = Some((spared, self.now + duration_us + 2 * CONNECTION_CHECK_US));
-        for i in 0..self.slots.len() {
+        let duration_us = self.rng.random_range(10_000..REGION_PAUSE_US_MAX);
+        self.region_pause = Some((spared, self.now + duration_us + 2 * CONNECTION_CHECK_US));
+        for i in 0..self.hosts.len() {
             if i != spared && !self.is_far(spared, i) && self.rng.random_bool(0.9) {
                 self.pause(i, duration_us);
             }
@@ -62,25 +62,25 @@ impl World {
     }
 
     pub(super) fn resume(&mut self, i: usize) {
-        self.slots[i].paused = false;
-        for happening in std::mem::take(&mut self.slots[i].missed) {
-            self.plan(0, happening);
+        self.hosts[i].paused = false;
+        for event in std::mem::take(&mut self.hosts[i].missed) {
+            self.schedule(0, event);
         }
     }
 
-    pub(super) fn plan_accident(&mut self) {
-        if self.faults.accidents.is_empty() {
+    pub(super) fn schedule_fault(&mut self) {
+        if self.faults.kinds.is_empty() {
             return;
         }
-        let gap = self.rng.random_range(0..self.faults.accident_gap_us * 2);
-        self.plan(gap, Happening::Accident);
+        let gap = self.rng.random_range(0..self.faults.fault_gap_us * 2);
+        self.schedule(gap, Event::Fault);
     }
 
-    pub(super) fn accident(&mut self) {
-        let Some(&accident) = self.faults.accidents.choose(&mut self.rng) else {
+    pub(super) fn inject_fault(&mut self) {
+        let Some(&fault) = self.faults.kinds.choose(&mut self.rng) else {
             return;
         };
-        let nodes = self.slots.len();
+        let nodes = self.hosts.len();
         let mut targets = self.installed();
         if let [only] = targets[..] {
             // A link needs two ends.
@@ -89,43 +89,43 @@ impl World {
         let at = self.rng.random_range(0..targets.len());
         let other = (at + self.rng.random_range(1..targets.len())) % targets.len();
         let (victim, other) = (targets[at], targets[other]);
-        let while_us = self.rng.random_range(10_000..ACCIDENT_US_MAX);
+        let while_us = self.rng.random_range(10_000..FAULT_US_MAX);
         let power = !self.faults.os_durability;
         let wipes = if self.profile.mixed { 0.7 } else { 0.2 };
-        let name = match accident {
-            Accident::Crash => {
+        let name = match fault {
+            FaultKind::Crash => {
                 // One process runs all nodes of a machine.
                 for i in self.on_machine_of(victim) {
-                    if self.slots[i].node.is_some() {
+                    if self.hosts[i].node.is_some() {
                         self.crash(i, power);
-                        self.plan(while_us, Happening::Start(i));
+                        self.schedule(while_us, Event::Start(i));
                     }
                 }
                 "crash"
             }
-            Accident::Stop => {
+            FaultKind::Stop => {
                 self.ask_to_stop(victim, while_us);
                 "stop"
             }
-            Accident::PowerLoss => {
+            FaultKind::PowerLoss => {
                 for i in 0..nodes {
-                    if self.slots[i].node.is_some() {
+                    if self.hosts[i].node.is_some() {
                         self.crash(i, power);
                         let delay = self.rng.random_range(10_000..2_000_000);
-                        self.plan(delay, Happening::Start(i));
+                        self.schedule(delay, Event::Start(i));
                     }
                 }
                 "power loss"
             }
-            Accident::Pause => {
+            FaultKind::Pause => {
                 self.pause(victim, while_us);
                 "pause"
             }
-            Accident::Hiccup => {
-                self.hiccup(victim);
-                "hiccup"
+            FaultKind::RegionPause => {
+                self.region_pause(victim);
+                "region pause"
             }
-            Accident::Partition => {
+            FaultKind::Partition => {
                 let ignores_regions = self.profile.regions == 1
                     || (self.profile.lifecycle && self.rng.random_bool(0.7));
                 let side: Vec<bool> = if ignores_regions {
@@ -134,29 +134,29 @@ impl World {
                     self.one_region()
                 };
                 self.network.split(&side);
-                self.plan(while_us, Happening::Heal);
+                self.schedule(while_us, Event::Heal);
                 "partition"
             }
-            Accident::OneWay => {
+            FaultKind::OneWay => {
                 self.network.cut(victim, other);
-                self.plan(while_us, Happening::Heal);
+                self.schedule(while_us, Event::Heal);
                 "one-way link"
             }
-            Accident::CutLink => {
+            FaultKind::CutLink => {
                 self.network.cut(victim, other);
                 self.network.cut(other, victim);
-                self.plan(while_us, Happening::Heal);
+                self.schedule(while_us, Event::Heal);
                 "cut link"
             }
-            Accident::FullDisk => {
+            FaultKind::FullDisk => {
                 if let Some(epoch) = self
                     .running_epoch(victim)
-                    .filter(|_| !self.slots[victim].paused)
+                    .filter(|_| !self.hosts[victim].paused)
                 {
                     self.fill_disk(victim, true);
-                    self.plan(
+                    self.schedule(
                         while_us,
-                        Happening::DiskHasRoom {
+                        Event::DiskHasRoom {
                             node: victim,
                             epoch,
                         },
@@ -164,12 +164,12 @@ impl World {
                 }
                 "full disk"
             }
-            Accident::FailingReads => {
-                self.slots[victim].reads_fail = [0.02, 0.2, 1.0][self.rng.random_range(0..3)];
-                self.plan(while_us, Happening::Readable(victim));
+            FaultKind::FailingReads => {
+                self.hosts[victim].reads_fail = [0.02, 0.2, 1.0][self.rng.random_range(0..3)];
+                self.schedule(while_us, Event::Readable(victim));
                 "failing reads"
             }
-            Accident::ClockJump => {
+            FaultKind::ClockJump => {
                 let jumped = self.clocks_jumped.first().copied();
                 let victim = jumped
                     .filter(|_| self.needs(Need::OneWrongClock))
@@ -177,7 +177,7 @@ impl World {
                 let jump_ms = JUMPS_MS[self.rng.random_range(0..JUMPS_MS.len())];
                 // If most clocks show the same wrong time, the nodes cannot notice it. They would
                 // delete the data of values that have not expired.
-                let same = self.slots.iter().filter(|slot| slot.jump_ms == jump_ms);
+                let same = self.hosts.iter().filter(|host| host.jump_ms == jump_ms);
                 let has_majority = |layout: &Layout| layout.nodes().len() >= 3;
                 let is_outvoted =
                     !self.profile.lifecycle || self.layouts().iter().all(has_majority);
@@ -185,73 +185,73 @@ impl World {
                     self.set_jump(victim, jump_ms);
                     // This is usually long enough for every node to notice, and for clients to
                     // write in the meantime.
-                    self.plan(while_us * 4, Happening::SetClock(victim));
+                    self.schedule(while_us * 4, Event::SetClock(victim));
                 }
                 "clock jump"
             }
-            Accident::Rollback if self.rng.random_bool(wipes) && self.empty_disk(victim) => {
-                self.plan(while_us, Happening::Start(victim));
+            FaultKind::Rollback if self.rng.random_bool(wipes) && self.empty_disk(victim) => {
+                self.schedule(while_us, Event::Start(victim));
                 "empty disk"
             }
-            Accident::Rollback => {
+            FaultKind::Rollback => {
                 if self.roll_back(victim) {
                     "rollback"
                 } else {
                     "copy of a disk"
                 }
             }
-            Accident::Corruption if self.profile.linearizable && self.rng.random_bool(0.25) => {
+            FaultKind::Corruption if self.profile.linearizable && self.rng.random_bool(0.25) => {
                 if self.corrupt_startup_row(victim, Family::Meta, b"acceptor/") {
-                    self.plan(while_us, Happening::Start(victim));
+                    self.schedule(while_us, Event::Start(victim));
                     "corrupt acceptor row"
                 } else {
                     "nothing to lose"
                 }
             }
-            Accident::Corruption if self.rng.random_bool(0.3) => {
+            FaultKind::Corruption if self.rng.random_bool(0.3) => {
                 if self.corrupt_entry(victim) {
                     "corrupt entry of a tree"
                 } else {
                     "nothing to lose"
                 }
             }
-            Accident::RecordLoss if self.rng.random_bool(0.1) => {
+            FaultKind::RecordLoss if self.rng.random_bool(0.1) => {
                 if self.lose_entry(victim) {
                     "lost entry of a tree"
                 } else {
                     "nothing to lose"
                 }
             }
-            Accident::Corruption if self.rng.random_bool(0.3) => {
+            FaultKind::Corruption if self.rng.random_bool(0.3) => {
                 if self.corrupt_startup_row(victim, Family::Vnodes, b"") {
-                    self.plan(while_us, Happening::Start(victim));
+                    self.schedule(while_us, Event::Start(victim));
                     "corrupt clock"
                 } else {
                     "nothing to lose"
                 }
             }
-            Accident::Corruption if self.corrupt_hint(victim) => "corrupt hint",
-            Accident::RecordLoss | Accident::Corruption => {
-                if !self.corrupt_or_lose_record(victim, accident) {
+            FaultKind::Corruption if self.corrupt_hint(victim) => "corrupt hint",
+            FaultKind::RecordLoss | FaultKind::Corruption => {
+                if !self.corrupt_or_lose_record(victim, fault) {
                     "nothing to lose"
-                } else if accident == Accident::Corruption {
+                } else if fault == FaultKind::Corruption {
                     "corrupt record"
                 } else {
                     "lost record"
                 }
             }
-            Accident::LoseUnsyncedData => {
+            FaultKind::LoseUnsyncedData => {
                 if self.running_epoch(victim).is_some() && self.may_lose(victim) {
                     self.crash(victim, true);
-                    self.slots[victim].loss = Some(LossCause::Unsynced);
+                    self.hosts[victim].loss = Some(LossCause::Unsynced);
                     self.record_loss(victim);
-                    self.plan(while_us, Happening::Start(victim));
+                    self.schedule(while_us, Event::Start(victim));
                 }
                 "power loss of one under os"
             }
-            Accident::Reset => {
+            FaultKind::Reset => {
                 if self.running_epoch(victim).is_some()
-                    && !self.slots[victim].paused
+                    && !self.hosts[victim].paused
                     && self.network.reset(victim, other)
                 {
                     self.input(victim, Input::Down(NodeId(other as u64)));
@@ -259,19 +259,19 @@ impl World {
                 "reset"
             }
         };
-        *self.accidents.entry(name).or_default() += 1;
+        *self.counts.entry(name).or_default() += 1;
     }
 
     /// Tells a node that its disk is nearly full, or that it has room again.
     pub(super) fn fill_disk(&mut self, i: usize, full: bool) {
         self.note(b"disk full", i, u64::from(full));
-        self.slots[i].full = full;
+        self.hosts[i].full = full;
         self.send_host_stats(i);
     }
 
     /// The free space of a node's disk. During faults, every other full node has no reserve left.
     pub(super) fn disk_free_bytes(&self, i: usize) -> u64 {
-        if !self.slots[i].full {
+        if !self.hosts[i].full {
             2 * DISK_RESERVE_BYTES
         } else if !self.healing && i.is_multiple_of(2) {
             0
@@ -290,8 +290,8 @@ impl World {
         if lost >= self.n || (self.profile.linearizable && 2 * lost >= self.n) {
             return false;
         }
-        let mut slots = self.slots.iter_mut().enumerate();
-        slots.all(|(i, slot)| match &mut slot.node {
+        let mut hosts = self.hosts.iter_mut().enumerate();
+        hosts.all(|(i, host)| match &mut host.node {
             Some(node) => {
                 i == victim
                     || (node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0)
@@ -320,8 +320,8 @@ impl World {
             self.count("empty disk after a change");
         }
         self.crash(victim, true);
-        let slot = &mut self.slots[victim];
-        (slot.disk, slot.copy, slot.is_replaced) = (MemoryDisk::new(), None, true);
+        let host = &mut self.hosts[victim];
+        (host.disk, host.copy, host.is_replaced) = (MemoryDisk::new(), None, true);
         self.record_loss(victim);
         true
     }
@@ -337,16 +337,16 @@ impl World {
         if self.running_epoch(victim).is_none() || self.drops() > 0 {
             return false;
         }
-        let Some((at, copy)) = self.slots[victim].copy.take() else {
-            for slot in &mut self.slots {
-                slot.copy
-                    .get_or_insert_with(|| (self.now, slot.disk.copy()));
+        let Some((at, copy)) = self.hosts[victim].copy.take() else {
+            for host in &mut self.hosts {
+                host.copy
+                    .get_or_insert_with(|| (self.now, host.disk.copy()));
             }
             return false;
         };
         let old = self.peek(victim, &copy);
-        let slot = &self.slots[victim];
-        let has_retired = slot
+        let host = &self.hosts[victim];
+        let has_retired = host
             .node
             .as_ref()
             .is_some_and(|node| node.layouts().current != old.layouts().current);
@@ -354,32 +354,32 @@ impl World {
             has_retired || old.layouts().node(NodeId(victim as u64)).is_none(),
             old.inspect().commits(),
         );
-        let mut others = Vec::from_iter(0..self.slots.len());
-        others.retain(|i| *i != victim && (needs_all || slot.monitors(*i)));
+        let mut others = Vec::from_iter(0..self.hosts.len());
+        others.retain(|i| *i != victim && (needs_all || host.monitors(*i)));
         let known = !others.is_empty()
             && others.iter().all(|i| {
-                let disk = self.slots[*i].disk.copy();
+                let disk = self.hosts[*i].disk.copy();
                 self.peek(*i, &disk)
                     .inspect()
                     .commits_known_of(NodeId(victim as u64))
                     > old
             });
         if self.now < at + COPY_US_MIN || !known || !self.may_lose(victim) {
-            self.slots[victim].copy = Some((at, copy));
+            self.hosts[victim].copy = Some((at, copy));
             return false;
         }
         self.crash(victim, true);
-        self.slots[victim].disk = copy;
-        self.slots[victim].is_replaced = true;
+        self.hosts[victim].disk = copy;
+        self.hosts[victim].is_replaced = true;
         self.record_loss(victim);
-        let delay = self.rng.random_range(10_000..ACCIDENT_US_MAX);
-        self.plan(delay, Happening::Start(victim));
+        let delay = self.rng.random_range(10_000..FAULT_US_MAX);
+        self.schedule(delay, Event::Start(victim));
         true
     }
 
     /// Corrupts an entry of a Merkle tree. This loses no data. Returns whether there was an entry.
     pub(super) fn corrupt_entry(&mut self, victim: usize) -> bool {
-        let disk = &self.slots[victim].disk;
+        let disk = &self.hosts[victim].disk;
         let entries = disk.keys(Family::Trees);
         let entry = entries.choose(&mut self.rng);
         entry.is_some_and(|entry| disk.corrupt(Family::Trees, entry))
@@ -387,7 +387,7 @@ impl World {
 
     /// Deletes an entry of a Merkle tree, but not its record. Returns whether there was an entry.
     fn lose_entry(&mut self, victim: usize) -> bool {
-        let disk = &self.slots[victim].disk;
+        let disk = &self.hosts[victim].disk;
         let entries = disk.keys(Family::Trees);
         let entry = entries.choose(&mut self.rng);
         entry.is_some_and(|entry| disk.lose(Family::Trees, entry))
@@ -397,7 +397,7 @@ impl World {
     /// must keep this one. Returns whether it did. It spares the keys that have lost a record,
     /// because that record and the hint may be the only two copies of a write.
     fn corrupt_hint(&mut self, victim: usize) -> bool {
-        let disk = &self.slots[victim].disk;
+        let disk = &self.hosts[victim].disk;
         let mut hints = disk.keys(Family::Hints);
         for key in self.losses.iter().filter_map(|loss| loss.key.as_ref()) {
             hints.retain(|hint| !hint.ends_with(key.as_bytes()));
@@ -424,24 +424,24 @@ impl World {
         family: Family,
         prefix: &[u8],
     ) -> bool {
-        let mut rows = self.slots[victim].disk.keys(family);
+        let mut rows = self.hosts[victim].disk.keys(family);
         rows.retain(|row| row.starts_with(prefix));
         let Some(row) = rows.choose(&mut self.rng) else {
             return false;
         };
-        // Under `durability = "os"`, keep the unsynced data, because only other accidents may lose
+        // Under `durability = "os"`, keep the unsynced data, because only other faults may lose
         // it.
         self.crash(victim, !self.faults.os_durability);
         self.lost_disks.insert(victim);
         // If the crash has kept a commit that removed the row, there is nothing to corrupt.
-        self.slots[victim].disk.corrupt(family, row);
+        self.hosts[victim].disk.corrupt(family, row);
         true
     }
 
     /// Deletes or corrupts a record on a node's disk. Each key is affected at most once in a run.
     /// Returns whether there was such a record.
-    pub(super) fn corrupt_or_lose_record(&mut self, victim: usize, accident: Accident) -> bool {
-        let disk = self.slots[victim].disk.clone();
+    pub(super) fn corrupt_or_lose_record(&mut self, victim: usize, fault: FaultKind) -> bool {
+        let disk = self.hosts[victim].disk.clone();
         let is_affected = |key: &str| {
             let (mut losses, mut hints) = (self.losses.iter(), self.corrupt_hints.iter());
             losses.any(|loss| loss.key.as_deref() == Some(key))
@@ -460,11 +460,11 @@ impl World {
         let mut index = disk.keys(Family::Tombstones).into_iter();
         let index_row = index.find(|row| row.ends_with(&at[2..]));
         if let Some(row) = index_row.filter(|_| self.rng.random_bool(0.2)) {
-            match accident {
-                Accident::Corruption => disk.corrupt(Family::Tombstones, &row),
+            match fault {
+                FaultKind::Corruption => disk.corrupt(Family::Tombstones, &row),
                 _ => disk.lose(Family::Tombstones, &row),
             };
-        } else if accident == Accident::Corruption {
+        } else if fault == FaultKind::Corruption {
             disk.corrupt(Family::Records, &at);
         } else {
             disk.lose(Family::Records, &at);
