@@ -292,6 +292,20 @@ fn server() {
     assert_layers("server", &["run"], run);
 }
 
+/// The world names no workload or fault, and workloads and faults do not name each other.
+#[test]
+fn sim() {
+    let layers = &[
+        "REQUESTS_SENT REQUESTS_SUCCEEDED Report clients fault_model focus formats history losses \
+         network oracle profile random requests sessions topology types",
+        "world",
+        "faults workloads",
+        "checkers",
+        "simulation",
+    ];
+    assert_layers("sim", &[], layers);
+}
+
 #[test]
 fn every_way_to_write_an_import_is_found() {
     let source = "use crate::{a::X, b::{Y, Z}};\nuse super::c;\n// crate::comment\n\

@@ -4,7 +4,7 @@
 //! in a row. A focus changes only the inputs. The nodes and the checks are those of all seeds.
 
 use crate::clients::Mix;
-use crate::faults::{FaultKind, FaultModel};
+use crate::fault_model::{FaultKind, FaultModel};
 
 /// The state that all seeds of a profile aim at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -49,16 +49,24 @@
 //!
 //! Corruption is simulated for single entries, not for whole blocks.
 
+mod checkers;
 mod clients;
+mod fault_model;
 mod faults;
 mod focus;
+mod formats;
 pub mod history;
 pub mod losses;
 mod network;
 pub mod oracle;
 mod profile;
+mod random;
+mod requests;
 pub mod sessions;
+mod simulation;
+mod topology;
 pub mod types;
+mod workloads;
 mod world;
 
 use std::collections::BTreeMap;
@@ -66,8 +74,8 @@ use std::time::Duration;
 
 pub use focus::Focus;
 pub use profile::{Mutant, Profile};
-use world::World;
-pub use world::growth::{Costs, Stage};
+pub use simulation::growth::{Costs, Stage};
+use simulation::{Simulation, growth};
 
 /// The counts of a workload that keeps its own history.
 const REQUESTS_SENT: &str = "request sent";
@@ -98,40 +106,7 @@ pub struct Report {
 /// Runs one seed from beginning to end.
 #[must_use]
 pub fn run_seed(seed: u64, profile: &Profile) -> Report {
-    let mut world = World::new(seed, profile);
-    world.run_faults();
-    world.run_healing();
-    world.close_history();
-    let at_rest = world.check_convergence();
-    let mut violations = std::mem::take(&mut world.violations);
-    for (key, shown) in &at_rest {
-        violations.extend(oracle::check_key(key, world.n(), &world.history, shown));
-        violations.extend(oracle::check_listings(key, world.n(), &world.history));
-    }
-    let mut counts = BTreeMap::new();
-    for (event, count) in &world.events {
-        counts.insert(format!("{event:?}"), *count);
-    }
-    for (fault, count) in &world.counts {
-        counts.insert((*fault).to_owned(), *count);
-    }
-    counts.extend(world.combinations().into_iter().map(|pair| (pair, 1)));
-    let succeeded = world
-        .history
-        .iter()
-        .filter(|op| op.outcome == history::Outcome::Ok)
-        .count() as u64;
-    let count_of = |name: &str| counts.get(name).copied().unwrap_or(0);
-    Report {
-        seed,
-        violations,
-        operations: world.history.len() as u64 + count_of(REQUESTS_SENT),
-        succeeded: succeeded + count_of(REQUESTS_SUCCEEDED),
-        elapsed: world.elapsed(),
-        trace: *world.trace.finalize().as_bytes(),
-        counts,
-        history: world.history,
-    }
+    Simulation::new(seed, profile).run()
 }
 
 /// Runs ninety nodes without faults. Returns how long they take to connect to each other, to add
@@ -142,7 +117,7 @@ pub fn grow(seed: u64) -> (Vec<Stage>, Vec<String>) {
         faults: false,
         ..Profile::CROWD
     };
-    World::new(seed, &profile).grow()
+    growth::grow(Simulation::new(seed, &profile))
 }
 
 /// The steady costs of a node in a cluster without faults: while it is idle, and while each node
@@ -155,7 +130,7 @@ pub fn steady_costs(nodes: usize) -> [Costs; 2] {
         partitions: (10 * nodes).next_power_of_two().clamp(256, 4_096) as u16,
         ..Profile::CALM
     };
-    World::new(0, &profile).steady_costs()
+    growth::steady_costs(Simulation::new(0, &profile))
 }
 
 /// Runs one seed. Every tenth seed runs twice, to check that both runs are equal.

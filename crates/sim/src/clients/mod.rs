@@ -33,6 +33,8 @@ pub(crate) const TTL_MS_MAX: u64 = 30_000;
 /// The TTL of a value that does not expire while a seed runs, in milliseconds. It is so long that
 /// this holds even if a clock is wrong by a year.
 pub(crate) const YEARS_MS: u64 = 3 * 365 * 24 * 3_600_000;
+/// The number of replicas among which the oracle counts the quorums `1`, `quorum` and `all`.
+pub(crate) const NOMINAL_N: usize = 3;
 /// The separator of groups.
 const GROUP_BY: &str = "-";
 /// Chance that an operation sets `group_by`. Nodes accept this only if it creates an empty bucket.

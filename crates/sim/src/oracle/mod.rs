@@ -73,7 +73,7 @@
 //!   an acknowledged put that ended before the listing began, it lists the put's key. The exception
 //!   is a key whose values may all have been deleted. If everything that was ever put under a key
 //!   had been removed before, the listing does not show the key. No listing shows a key that no
-//!   client put. At rest, a listing shows exactly the keys that have values (`world` checks this).
+//!   client put. At rest, a listing shows exactly the keys that have values (a final check).
 //!
 //! - If a listing has one page and there are no faults, it shows all of a batch or nothing. So the
 //!   page does not show the value of one write beside a value that another write of the same batch

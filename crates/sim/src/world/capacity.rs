@@ -6,37 +6,39 @@
 //! Faults cause much longer queues. So `overload-faults` also models how a server handles a
 //! backlog: it drops overdue requests of peers, begins few new requests, and reports saturation.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use quorate_node::{Admission, Demand, Permit, Verdict};
-use quorate_protocol::Flow;
+use quorate_node::{Admission, Caller, Input, Permit, Time};
+use quorate_protocol::{Answer, Header, Message, Request};
+use quorate_storage::memory::MemoryDisk;
 
-use super::*;
+use super::events::Event;
 
 /// The CPU time for any event, including the refusal of a request.
-const EVENT_US: u64 = 20;
+pub(crate) const EVENT_US: u64 = 20;
 /// The further CPU time for a request of a client or of a node, or for a step of background work.
-const WORK_US: u64 = 300;
+pub(crate) const WORK_US: u64 = 300;
 /// The longest iteration of a server's event loop. Events that wait longer are a backlog.
-const ITERATION_US: u64 = 5_000;
+pub(crate) const ITERATION_US: u64 = 5_000;
 const DISK_BYTES_PER_US: u64 = 20;
 const LINK_BYTES_PER_US: u64 = 10;
 
 /// The queues of one node.
 #[derive(Default)]
-pub(super) struct Capacity {
+pub(crate) struct Capacity {
     /// The events that wait for the CPU, each with its arrival.
-    events: VecDeque<(u64, Event)>,
-    is_running: bool,
+    pub(super) events: VecDeque<(u64, Event)>,
+    pub(super) is_running: bool,
     /// The CPU time of the current event so far.
-    cost_us: u64,
-    admitted_at: u64,
+    pub(super) cost_us: u64,
+    pub(super) admitted_at: u64,
     link_free_at: u64,
     /// The committed bytes that the disk has begun to write.
     disk_bytes: u64,
-    admission: Admission<(Caller, Header, Request)>,
+    pub(super) admission: Admission<(Caller, Header, Request)>,
     /// The open requests under admission control. Queued ones have no permit.
-    permits: BTreeMap<Caller, Option<Permit>>,
+    pub(super) permits: BTreeMap<Caller, Option<Permit>>,
 }
 
 impl Capacity {
@@ -78,7 +80,7 @@ impl Capacity {
 }
 
 /// The CPU time of an input.
-pub(super) fn cost_of(input: &Input) -> Duration {
+pub(crate) fn cost_of(input: &Input) -> Duration {
     Duration::from_micros(match input {
         Input::Message(_, Message::Reply(..) | Message::Answer(..)) => 0,
         Input::Request(..) | Input::Message(..) | Input::Wake => WORK_US,
@@ -87,7 +89,7 @@ pub(super) fn cost_of(input: &Input) -> Duration {
 }
 
 /// Deducts the queueing delay from the timeout of a peer's request. Returns whether time is left.
-fn deduct_queue_time(message: &mut Message, waited_us: u64) -> bool {
+pub(crate) fn deduct_queue_time(message: &mut Message, waited_us: u64) -> bool {
     match message {
         Message::Replica(_, header, _) | Message::Request(_, header, _)
             if header.timeout_ms > 0 =>
@@ -96,106 +98,5 @@ fn deduct_queue_time(message: &mut Message, waited_us: u64) -> bool {
             header.timeout_ms > 0
         }
         _ => true,
-    }
-}
-
-impl World {
-    /// Whether a node has more events than one iteration handles. Always false without faults.
-    pub(super) fn has_backlog(&self, i: usize) -> bool {
-        let mut events = self.capacities.get(i).into_iter().flat_map(|of| &of.events);
-        let oldest = events.find(|(_, event)| !matches!(event, Event::Wake { .. }));
-        self.profile.faults && oldest.is_some_and(|(arrived, _)| arrived + ITERATION_US < self.now)
-    }
-
-    /// Queues an event for the CPU of a node. Without the cost model, it happens at once.
-    pub(super) fn wait_for_cpu(&mut self, i: usize, event: Event) {
-        let Some(capacity) = self.capacities.get_mut(i) else {
-            return self.execute(event);
-        };
-        match event {
-            Event::CpuFree(_) => return self.execute(event),
-            // A server checks its timers in each iteration of its event loop.
-            Event::Wake { .. } => capacity.events.push_front((self.now, event)),
-            _ => capacity.events.push_back((self.now, event)),
-        }
-        if !capacity.is_running {
-            self.on_cpu_free(i);
-        }
-    }
-
-    /// Handles the next event of a node, and keeps its CPU busy for the cost.
-    pub(super) fn on_cpu_free(&mut self, i: usize) {
-        let next = self.capacities[i].events.pop_front();
-        self.capacities[i].is_running = next.is_some();
-        let Some((arrived, mut event)) = next else {
-            return;
-        };
-        if self.profile.faults
-            && let Event::Deliver { message, .. } = &mut event
-            && !deduct_queue_time(message, self.now - arrived)
-        {
-            if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message {
-                self.input(i, Input::MergeDropped(merge.clone()));
-            }
-        } else {
-            self.execute(event);
-        }
-        self.poll_admission(i);
-        let cost_us = EVENT_US + std::mem::take(&mut self.capacities[i].cost_us);
-        if let Some(node) = &mut self.hosts[i].node {
-            node.note_queueing_delay(Duration::from_micros(self.now + cost_us - arrived));
-            if self.capacities[i].admission.is_overloaded(Time(self.now)) {
-                node.note_overload();
-            }
-        }
-        self.schedule(cost_us, Event::CpuFree(i));
-    }
-
-    /// Passes a request to a node, through admission control. Each workload is a flow.
-    pub(super) fn admit(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
-        let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
-        let is_limited = caller.0 < OWN_CALLERS && self.profile.mutant != Some(Mutant::AdmitAll);
-        if let Some(capacity) = self.capacities.get_mut(i).filter(|_| is_limited)
-            && let Some(demand) = Demand::of(flow, &header, &request)
-        {
-            capacity.permits.insert(caller, None);
-            capacity
-                .admission
-                .push(Time(self.now), demand, (caller, header, request));
-        } else {
-            self.input(i, Input::Request(caller, header, request));
-        }
-    }
-
-    fn poll_admission(&mut self, i: usize) {
-        let has_backlog = self.has_backlog(i);
-        loop {
-            let capacity = &mut self.capacities[i];
-            let may_begin = !has_backlog || capacity.admitted_at + ITERATION_US <= self.now;
-            let Some(verdict) = capacity.admission.poll(Time(self.now), may_begin) else {
-                return;
-            };
-            match verdict {
-                Verdict::Admitted((caller, header, request), permit) => {
-                    let Some(open) = capacity.permits.get_mut(&caller) else {
-                        capacity.admission.cancel(permit);
-                        continue;
-                    };
-                    capacity
-                        .admission
-                        .charge(&permit, Duration::from_micros(WORK_US));
-                    *open = Some(permit);
-                    capacity.admitted_at = self.now;
-                    self.input(i, Input::Request(caller, header, request));
-                }
-                Verdict::Shed((caller, ..)) => {
-                    *self.counts.entry("request shed").or_default() += 1;
-                    self.output(
-                        i,
-                        Output::Answer(caller, Answer::Refused(Refusal::Overloaded)),
-                    );
-                }
-            }
-        }
     }
 }

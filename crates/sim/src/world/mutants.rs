@@ -1,18 +1,26 @@
 //! Mutation testing: deliberate defects that the checks must detect. They change requests, answers,
 //! messages and disks, but not the code of the nodes.
 
-use quorate_causal::Sibling;
-use quorate_crdt::{header_of, sole_value};
-use quorate_protocol::{
-    Action, BucketAction, BucketKind, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge,
-    PropertyChanges, Voter,
-};
-use quorate_ring::ReplicaSet;
-use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::checks::value_ids;
-use super::overwrites::{DIGEST_BYTES, record_row_of};
-use super::*;
+use bytes::Bytes;
+use quorate_causal::{Dot, DotSet, Expiry, Record, Sibling};
+use quorate_crdt::{header_of, sole_value};
+use quorate_node::{Input, Node, Overwrite};
+use quorate_protocol::{
+    Action, BucketAction, BucketKind, DotStatus, Header, KeyWrite, LayoutReply, LayoutRequest,
+    LiveLayouts, MaintenanceReply, MaintenanceRequest, Merge, Message, PropertyChanges, Quorum,
+    Refusal, ReplicaReply, ReplicaRequest, Request, Voter,
+};
+use quorate_ring::{Layout, NodeId, ReplicaSet};
+use quorate_storage::{Batch, DurabilityLevel, Family, Op as RowOp, OpKind, Storage as _};
+
+use super::World;
+use super::host::Host;
+use crate::clients::BUCKET;
+use crate::formats::{DIGEST_BYTES, record_row_of, value_ids};
+use crate::profile::Mutant;
+use crate::requests::of_kind;
 
 /// The end of the storage key of an actor's first page in a clock. Later pages have their first
 /// counter there.
@@ -148,11 +156,30 @@ fn keep_stale_header(batch: &mut Batch) {
     }
 }
 
-impl World {
+/// Applies the profile's mutant, if it has one.
+#[derive(Default)]
+pub(crate) struct Mutator {
+    /// The first Merkle sums that each node has stored, for [`Mutant::TrustOldSums`].
+    first_sums: BTreeMap<usize, Vec<(Bytes, Bytes)>>,
+    /// The payload of each put to a register, also if it was never sent.
+    payloads: BTreeMap<Dot, Bytes>,
+    /// The puts that have replaced values without a context.
+    overwriting: BTreeSet<u64>,
+}
+
+impl Mutator {
+    pub(super) fn on_overwrite(&mut self, overwrite: &Overwrite) {
+        for value in &overwrite.by {
+            self.payloads.insert(value.range.dot, value.payload.clone());
+            if !overwrite.replaced.is_empty() {
+                self.overwriting.extend(value_ids([&value.payload]));
+            }
+        }
+    }
+
     /// Applies the defects that concern the disk of a node that is about to start.
-    pub(super) fn mutate_disk(&mut self, i: usize) {
-        let host = &mut self.hosts[i];
-        match self.profile.mutant {
+    pub(super) fn mutate_disk(&mut self, mutant: Option<Mutant>, i: usize, host: &Host) {
+        match mutant {
             Some(Mutant::LosePages) => {
                 let rows = host.disk.keys(Family::Vnodes);
                 for row in rows.iter().filter(|row| !row.ends_with(FIRST_PAGE)) {
@@ -167,12 +194,13 @@ impl World {
             Some(Mutant::KeepStaleHeader) => host.disk.mutate_commits(keep_stale_header),
             Some(Mutant::TrustOldSums) => {
                 let mut storage = host.disk.open();
-                if host.first_sums.is_empty() {
+                let first_sums = self.first_sums.entry(i).or_default();
+                if first_sums.is_empty() {
                     let rows = storage.scan(Family::Meta, b"sums", Some(b"sumt"), usize::MAX);
-                    host.first_sums = rows.unwrap_or_default();
+                    *first_sums = rows.unwrap_or_default();
                 }
                 let mut batch = Batch::new();
-                for (key, value) in host.first_sums.clone() {
+                for (key, value) in first_sums.clone() {
                     batch.put(Family::Meta, key, value);
                 }
                 storage.commit(batch, DurabilityLevel::Synced);
@@ -184,8 +212,8 @@ impl World {
 
     /// Whether a node reports the keys that this input changes. A replica that does not coordinate
     /// a write gets it as a merge.
-    pub(super) fn may_notify(&self, input: &Input) -> bool {
-        self.profile.mutant != Some(Mutant::NotifyOnlyFirst)
+    pub(super) fn may_notify(&self, world: &World, input: &Input) -> bool {
+        world.profile.mutant != Some(Mutant::NotifyOnlyFirst)
             || !matches!(
                 input,
                 Input::Message(_, Message::Replica(_, _, ReplicaRequest::Merge(_)))
@@ -193,8 +221,8 @@ impl World {
     }
 
     /// Applies the defects that concern requests of clients.
-    pub(super) fn mutate_request(&mut self, mut request: Request) -> Request {
-        match (self.profile.mutant, &mut request) {
+    pub(super) fn mutate_request(&self, world: &World, mut request: Request) -> Request {
+        match (world.profile.mutant, &mut request) {
             (Some(Mutant::DropContexts), Request::Write(write)) => {
                 for key in write.keys.iter_mut().filter(|key| is_put(key)) {
                     key.context = Some(Bytes::new());
@@ -209,18 +237,18 @@ impl World {
                 }
             }
             (Some(Mutant::CountFallbackForPw), Request::Write(write)) => write.options.pw = None,
-            (Some(Mutant::ReadOne), Request::Get(get)) if !self.healing => {
+            (Some(Mutant::ReadOne), Request::Get(get)) if !world.healing => {
                 get.options.r = Some(Quorum::Count(1));
                 get.options.pr = None;
             }
-            (Some(Mutant::ListOne), Request::List(list)) if !self.healing => {
+            (Some(Mutant::ListOne), Request::List(list)) if !world.healing => {
                 list.options.r = Some(Quorum::Count(1));
                 list.options.pr = None;
             }
             (Some(Mutant::CountInitialReplicas), Request::Write(write))
                 if write.options.w == Some(Quorum::Majority) =>
             {
-                let initial = self.profile.copies * self.profile.regions as u8;
+                let initial = world.profile.copies * world.profile.regions as u8;
                 write.options.w = Some(Quorum::Count(initial / 2 + 1));
             }
             (Some(Mutant::OverrideExplicitBucket), Request::Bucket(request))
@@ -230,7 +258,7 @@ impl World {
             }
             (Some(mutant), Request::Bucket(request)) => {
                 if let BucketAction::Create(changes) = &mut request.action {
-                    self.mutate_creation(mutant, changes);
+                    mutate_creation(world, mutant, changes);
                 }
             }
             _ => {}
@@ -238,49 +266,15 @@ impl World {
         request
     }
 
-    /// Applies the defects that concern the replica set of a new bucket.
-    fn mutate_creation(&self, mutant: Mutant, changes: &mut PropertyChanges) {
-        if mutant == Mutant::AllowImpossibleQuorum {
-            changes.w = None;
-        }
-        if mutant == Mutant::ReuseAlteredSet
-            && changes.replica_set.is_none()
-            && let Some(n) = changes.n
-            && let Ok(set) = ReplicaSet::new(n, changes.regions.clone())
-            && self.layouts()[0].altered_sets().contains_key(&set.id())
-        {
-            (changes.n, changes.regions) = (None, None);
-            changes.replica_set = Some(set.display_name(self.profile.copies));
-        }
-    }
-
-    /// Applies the defects that concern answers to clients.
-    pub(super) fn mutate_answer(&self, client: usize, answer: Answer) -> Answer {
-        let putting = self.clients[client]
-            .busy
-            .as_ref()
-            .is_some_and(|op| op.kind == Kind::Put);
-        match (self.profile.mutant, answer) {
-            (Some(Mutant::GreedyContext), Answer::Keys(mut keys)) if putting => {
-                for key in &mut keys {
-                    let context = key.context().clone();
-                    *key = KeyAnswer::Written { context };
-                }
-                Answer::Keys(keys)
-            }
-            (_, answer) => answer,
-        }
-    }
-
     /// Applies the defects that concern a merge or a status, at the moment when a node sends it.
-    pub(super) fn mutate_sent(&self, from: usize, message: &mut Message) {
-        if self.profile.mutant == Some(Mutant::ReportErasedEarly)
+    pub(super) fn mutate_sent(&self, world: &World, from: usize, message: &mut Message) {
+        if world.profile.mutant == Some(Mutant::ReportErasedEarly)
             && let Message::Reply(_, ReplicaReply::Status(status)) = message
         {
             status.sets.iter_mut().for_each(|set| set.erasure = None);
         }
         let (Some(mutant), Message::Replica(_, _, ReplicaRequest::Merge(merge))) =
-            (self.profile.mutant, message)
+            (world.profile.mutant, message)
         else {
             return;
         };
@@ -289,8 +283,8 @@ impl World {
                 continue;
             };
             let tombstones = match mutant {
-                Mutant::CarryLastTombstone => self.own_tombstones(&sent),
-                Mutant::CarryBesideSiblings => self.all_tombstones(from, &change.key, &sent),
+                Mutant::CarryLastTombstone => self.own_tombstones(world, &sent),
+                Mutant::CarryBesideSiblings => all_tombstones(world, from, &change.key, &sent),
                 _ => return,
             };
             if let Some(tombstones) = tombstones {
@@ -301,11 +295,10 @@ impl World {
     }
 
     /// The tombstones of the values that the put of a self-contained record has replaced itself.
-    fn own_tombstones(&self, sent: &Record) -> Option<DotSet> {
+    fn own_tombstones(&self, world: &World, sent: &Record) -> Option<DotSet> {
         let value = sole_value(sent).filter(|_| sent.is_self_contained())?;
         let id = value_ids([&value.payload]).pop()?;
-        let under_way = self.clients.iter().filter_map(|one| one.busy.as_ref());
-        let put = under_way.chain(&self.history).find(|op| op.id == id)?;
+        let put = world.actors.history().find(|op| op.id == id)?;
         let seen = put.seen.as_ref().filter(|_| !put.reads_first())?;
         let replaced = self.payloads.iter().filter(|(dot, payload)| {
             sent.tombstones().contains(**dot)
@@ -314,108 +307,38 @@ impl World {
         Some(replaced.map(|(dot, _)| *dot).collect())
     }
 
-    /// All tombstones that a node has for a key, if it has a sibling of the value that it sends.
-    fn all_tombstones(&self, i: usize, key: &[u8], sent: &Record) -> Option<DotSet> {
-        let (value, own) = (sole_value(sent)?, self.stored_by(i, key)?);
-        let has_sibling = own.find(value.range.dot).is_some() && sole_value(&own).is_none();
-        has_sibling.then(|| own.tombstones().clone())
-    }
-
-    /// Applies the defects that concern messages between nodes. Returns `None` if the message is
-    /// not to be delivered.
+    /// Applies the defects that concern messages between nodes. Returns a forged reply if the
+    /// receiver must not get the message.
     pub(super) fn mutate_message(
-        &mut self,
+        &self,
+        world: &World,
         from: usize,
         to: usize,
-        mut message: Message,
+        message: &mut Message,
     ) -> Option<Message> {
-        match (self.profile.mutant, &mut message) {
+        match (world.profile.mutant, message) {
             (Some(mutant), Message::Replica(id, header, request)) => {
-                if let Some(reply) = self.false_reply(mutant, from, to, header, request) {
-                    self.send(to, from, Message::Reply(*id, reply));
-                    return None;
+                if let Some(reply) = false_reply(world, mutant, from, to, header, request) {
+                    return Some(Message::Reply(*id, reply));
                 }
-                self.mutate_replica_request(mutant, to, header, request);
+                self.mutate_replica_request(world, mutant, to, header, request);
             }
-            (Some(mutant), Message::Reply(_, reply)) => self.mutate_reply(mutant, to, reply),
+            (Some(mutant), Message::Reply(_, reply)) => mutate_reply(world, mutant, to, reply),
             _ => {}
         }
-        Some(message)
-    }
-
-    /// The reply of a replica that only pretends to handle this request, if that is the defect.
-    fn false_reply(
-        &self,
-        mutant: Mutant,
-        from: usize,
-        to: usize,
-        header: &Header,
-        request: &ReplicaRequest,
-    ) -> Option<ReplicaReply> {
-        match (mutant, request) {
-            (Mutant::IgnoreBucketDrops, ReplicaRequest::Bucket(_))
-            | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
-            (
-                Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership,
-                ReplicaRequest::Ownership(_),
-            )
-            | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
-            (Mutant::SkipHintFlush, ReplicaRequest::Merge(merge)) => {
-                // A hint that is handed off comes from a node that is not a replica, and its
-                // message has no deadline.
-                let replicas = self.replicas_of_partition(merge.vnode.partition);
-                let is_hint = merge.durable && header.timeout_ms == 0 && !replicas.contains(&from);
-                is_hint.then_some(MERGED)
-            }
-            (Mutant::WriteNewAlone, ReplicaRequest::Merge(merge)) => {
-                let known = self.hosts[to].node.as_ref()?.layouts();
-                let replicas = self.replicas_in(known.newest(), merge.vnode.partition);
-                let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
-                (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
-            }
-            (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
-                let known = self.hosts[to].node.as_ref()?.layouts();
-                let home = |layout: &Layout| layout.replication(&self.default_set()).home;
-                // A relay would also keep the write from replicas that the owner waits for.
-                let is_awaited = !merge.route.quiet && merge.route.pass_on.is_empty();
-                let is_moving = home(&known.current) != home(known.newest());
-                (is_awaited && is_moving && self.is_far(from, to)).then_some(MERGED)
-            }
-            (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(asked)) => {
-                let LayoutRequest::Accept(ballot, _) = **asked else {
-                    return None;
-                };
-                let accepted = LayoutReply::Accepted(ballot, Voter::Recovered);
-                Some(ReplicaReply::Layout(Box::new(accepted)))
-            }
-            (_, ReplicaRequest::Maintenance(asked)) => {
-                let reply = match (mutant, &**asked) {
-                    (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
-                        MaintenanceReply::Records(vec![None; reconcile.records.len()])
-                    }
-                    (Mutant::ConfirmExpiry, MaintenanceRequest::ConfirmTombstones(values))
-                        if values.keys.iter().all(|entry| entry.expired) =>
-                    {
-                        let confirmed = values.keys.iter().map(|entry| entry.dots.clone());
-                        MaintenanceReply::TombstonesConfirmed(confirmed.collect())
-                    }
-                    _ => return None,
-                };
-                Some(ReplicaReply::Maintenance(Box::new(reply)))
-            }
-            _ => None,
-        }
+        None
     }
 
     /// Applies the defects that change a request to a replica.
     fn mutate_replica_request(
         &self,
+        world: &World,
         mutant: Mutant,
         to: usize,
         header: &mut Header,
         request: &mut ReplicaRequest,
     ) {
-        let Some(known) = self.hosts[to].node.as_ref().map(Node::layouts) else {
+        let Some(known) = world.cluster.hosts[to].node.as_ref().map(Node::layouts) else {
             return;
         };
         match (mutant, request) {
@@ -429,7 +352,7 @@ impl World {
             (Mutant::PurgeUnconfirmed, ReplicaRequest::Maintenance(asked)) => {
                 if let MaintenanceRequest::PurgeTombstones(asked) = &mut **asked {
                     for entry in asked.keys.iter_mut().filter(|entry| !entry.expired) {
-                        if let Some(record) = self.stored_by(to, &entry.key) {
+                        if let Some(record) = stored_by(world, to, &entry.key) {
                             entry.dots = record.tombstones().encode();
                         }
                     }
@@ -437,7 +360,7 @@ impl World {
             }
             (Mutant::TrustOwnClock, ReplicaRequest::Maintenance(asked)) => {
                 if let MaintenanceRequest::CommitReport(report) = &mut **asked {
-                    report.clock_ms = self.clock_ms(to);
+                    report.clock_ms = world.clock_ms(to);
                 }
             }
             (Mutant::HideDegradation, ReplicaRequest::Maintenance(asked)) => {
@@ -445,12 +368,12 @@ impl World {
                     (report.health, report.full) = (None, None);
                 }
             }
-            (_, ReplicaRequest::Merge(merge)) => self.mutate_merge(mutant, to, merge),
+            (_, ReplicaRequest::Merge(merge)) => self.mutate_merge(world, mutant, to, merge),
             _ => {}
         }
     }
 
-    fn mutate_merge(&self, mutant: Mutant, to: usize, merge: &mut Merge) {
+    fn mutate_merge(&self, world: &World, mutant: Mutant, to: usize, merge: &mut Merge) {
         match mutant {
             Mutant::SplitBatches => merge.changes.truncate(1),
             Mutant::LoseTombstones => edit_records(merge, |_, removed| *removed = DotSet::new()),
@@ -485,7 +408,7 @@ impl World {
                 });
             }
             Mutant::OverwriteEverywhere if merge.changes.len() == 1 => {
-                let stored = self.stored_by(to, &merge.changes[0].key);
+                let stored = stored_by(world, to, &merge.changes[0].key);
                 edit_records(merge, |live, removed| {
                     let ids = value_ids(live.iter().map(|sibling| &sibling.payload));
                     let overwrites = ids.iter().any(|id| self.overwriting.contains(id));
@@ -498,77 +421,168 @@ impl World {
             _ => {}
         }
     }
+}
 
-    /// The record of a key that a node has now.
-    fn stored_by(&self, i: usize, key: &[u8]) -> Option<Record> {
-        let key = std::str::from_utf8(key).ok()?;
-        let stored = self.hosts[i].node.as_ref()?.inspect().stored(BUCKET, key)?;
-        Record::decode(&stored).ok()
+/// Applies the defects that concern the replica set of a new bucket.
+fn mutate_creation(world: &World, mutant: Mutant, changes: &mut PropertyChanges) {
+    if mutant == Mutant::AllowImpossibleQuorum {
+        changes.w = None;
     }
+    if mutant == Mutant::ReuseAlteredSet
+        && changes.replica_set.is_none()
+        && let Some(n) = changes.n
+        && let Ok(set) = ReplicaSet::new(n, changes.regions.clone())
+        && world.cluster.layouts()[0]
+            .altered_sets()
+            .contains_key(&set.id())
+    {
+        (changes.n, changes.regions) = (None, None);
+        changes.replica_set = Some(set.display_name(world.profile.copies));
+    }
+}
 
-    /// Applies the defects that change the reply of a replica.
-    fn mutate_reply(&mut self, mutant: Mutant, to: usize, reply: &mut ReplicaReply) {
-        match (mutant, &mut *reply) {
-            (Mutant::IgnoreBucketDrops, ReplicaReply::Buckets(table)) if !self.healing => {
-                *table = None
-            }
-            (Mutant::ServeTheDropped, ReplicaReply::Refused(Refusal::BucketChanged(_))) => {
-                *reply = MERGED
-            }
-            (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
-                *reply = ReplicaReply::Record(record.clone());
-            }
-            (Mutant::CountUnrecoveredVotes, ReplicaReply::Layout(reply)) => {
-                if let LayoutReply::Promised(.., voter) | LayoutReply::Accepted(_, voter) =
-                    &mut **reply
+/// All tombstones that a node has for a key, if it has a sibling of the value that it sends.
+fn all_tombstones(world: &World, i: usize, key: &[u8], sent: &Record) -> Option<DotSet> {
+    let (value, own) = (sole_value(sent)?, stored_by(world, i, key)?);
+    let has_sibling = own.find(value.range.dot).is_some() && sole_value(&own).is_none();
+    has_sibling.then(|| own.tombstones().clone())
+}
+
+/// The reply of a replica that only pretends to handle this request, if that is the defect.
+fn false_reply(
+    world: &World,
+    mutant: Mutant,
+    from: usize,
+    to: usize,
+    header: &Header,
+    request: &ReplicaRequest,
+) -> Option<ReplicaReply> {
+    match (mutant, request) {
+        (Mutant::IgnoreBucketDrops, ReplicaRequest::Bucket(_))
+        | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
+        (Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership, ReplicaRequest::Ownership(_))
+        | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
+        (Mutant::SkipHintFlush, ReplicaRequest::Merge(merge)) => {
+            // A hint that is handed off comes from a node that is not a replica, and its
+            // message has no deadline.
+            let replicas = world.cluster.replicas_of_partition(merge.vnode.partition);
+            let is_hint = merge.durable && header.timeout_ms == 0 && !replicas.contains(&from);
+            is_hint.then_some(MERGED)
+        }
+        (Mutant::WriteNewAlone, ReplicaRequest::Merge(merge)) => {
+            let known = world.cluster.hosts[to].node.as_ref()?.layouts();
+            let replicas = world
+                .cluster
+                .replicas_in(known.newest(), merge.vnode.partition);
+            let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
+            (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
+        }
+        (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
+            let known = world.cluster.hosts[to].node.as_ref()?.layouts();
+            let home = |layout: &Layout| layout.replication(&world.cluster.default_set()).home;
+            // A relay would also keep the write from replicas that the owner waits for.
+            let is_awaited = !merge.route.quiet && merge.route.pass_on.is_empty();
+            let is_moving = home(&known.current) != home(known.newest());
+            (is_awaited && is_moving && world.cluster.is_far(from, to)).then_some(MERGED)
+        }
+        (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(asked)) => {
+            let LayoutRequest::Accept(ballot, _) = **asked else {
+                return None;
+            };
+            let accepted = LayoutReply::Accepted(ballot, Voter::Recovered);
+            Some(ReplicaReply::Layout(Box::new(accepted)))
+        }
+        (_, ReplicaRequest::Maintenance(asked)) => {
+            let reply = match (mutant, &**asked) {
+                (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
+                    MaintenanceReply::Records(vec![None; reconcile.records.len()])
+                }
+                (Mutant::ConfirmExpiry, MaintenanceRequest::ConfirmTombstones(values))
+                    if values.keys.iter().all(|entry| entry.expired) =>
                 {
-                    *voter = Voter::Recovered;
+                    let confirmed = values.keys.iter().map(|entry| entry.dots.clone());
+                    MaintenanceReply::TombstonesConfirmed(confirmed.collect())
                 }
-            }
-            (_, ReplicaReply::Maintenance(reply)) => self.mutate_maintenance(mutant, to, reply),
-            _ => {}
+                _ => return None,
+            };
+            Some(ReplicaReply::Maintenance(Box::new(reply)))
         }
+        _ => None,
     }
+}
 
-    fn mutate_maintenance(&mut self, mutant: Mutant, to: usize, reply: &mut MaintenanceReply) {
-        use DotStatus::{BootstrappedWithout, Corrupt, Missing, Removed, Unknown, Unseen};
-        match (mutant, reply) {
-            (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
-                self.overwrite_corrupt_records(to)
-            }
-            (_, MaintenanceReply::DotStatuses(told)) => {
-                for status in &mut told.statuses {
-                    *status = match (mutant, *status) {
-                        (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
-                            Missing
-                        }
-                        // The checking node's own vote does not cross the network, so it is not
-                        // mutated. After a rollback, only `Unseen` outweighs its `Missing`.
-                        (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unseen,
-                        (_, status) => status,
-                    };
-                }
-            }
-            (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
-            (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {
-                tombstones.clear();
-                *next = None;
-            }
-            _ => {}
+/// The record of a key that a node has now.
+fn stored_by(world: &World, i: usize, key: &[u8]) -> Option<Record> {
+    let key = std::str::from_utf8(key).ok()?;
+    let stored = world.cluster.hosts[i]
+        .node
+        .as_ref()?
+        .inspect()
+        .stored(BUCKET, key)?;
+    Record::decode(&stored).ok()
+}
+
+/// Applies the defects that change the reply of a replica.
+fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaReply) {
+    match (mutant, &mut *reply) {
+        (Mutant::IgnoreBucketDrops, ReplicaReply::Buckets(table)) if !world.healing => {
+            *table = None
         }
-    }
-
-    /// Lets the repair of a node's corrupt records overwrite later writes to their keys. For this,
-    /// it corrupts these records again just before the node gets the records of another replica.
-    fn overwrite_corrupt_records(&mut self, i: usize) {
-        let host = &self.hosts[i];
-        let Some(node) = &host.node else { return };
-        let mut keys = self.mix.keys.iter();
-        let rows = host.disk.keys(Family::Records);
-        while let Some(key) = keys.find(|key| node.inspect().has_corrupt_record(BUCKET, key)) {
-            for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {
-                host.disk.corrupt(Family::Records, row);
+        (Mutant::ServeTheDropped, ReplicaReply::Refused(Refusal::BucketChanged(_))) => {
+            *reply = MERGED
+        }
+        (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
+            *reply = ReplicaReply::Record(record.clone());
+        }
+        (Mutant::CountUnrecoveredVotes, ReplicaReply::Layout(reply)) => {
+            if let LayoutReply::Promised(.., voter) | LayoutReply::Accepted(_, voter) = &mut **reply
+            {
+                *voter = Voter::Recovered;
             }
+        }
+        (_, ReplicaReply::Maintenance(reply)) => mutate_maintenance(world, mutant, to, reply),
+        _ => {}
+    }
+}
+
+fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut MaintenanceReply) {
+    use DotStatus::{BootstrappedWithout, Corrupt, Missing, Removed, Unknown, Unseen};
+    match (mutant, reply) {
+        (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
+            overwrite_corrupt_records(world, to)
+        }
+        (_, MaintenanceReply::DotStatuses(told)) => {
+            for status in &mut told.statuses {
+                *status = match (mutant, *status) {
+                    (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
+                        Missing
+                    }
+                    // The checking node's own vote does not cross the network, so it is not
+                    // mutated. After a rollback, only `Unseen` outweighs its `Missing`.
+                    (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unseen,
+                    (_, status) => status,
+                };
+            }
+        }
+        (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
+        (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {
+            tombstones.clear();
+            *next = None;
+        }
+        _ => {}
+    }
+}
+
+/// Lets the repair of a node's corrupt records overwrite later writes to their keys. For this,
+/// it corrupts these records again just before the node gets the records of another replica.
+fn overwrite_corrupt_records(world: &World, i: usize) {
+    let host = &world.cluster.hosts[i];
+    let Some(node) = &host.node else { return };
+    let mut keys = world.actors.keys_in(BUCKET).into_iter();
+    let rows = host.disk.keys(Family::Records);
+    while let Some(key) = keys.find(|key| node.inspect().has_corrupt_record(BUCKET, key)) {
+        for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {
+            host.disk.corrupt(Family::Records, row);
         }
     }
 }

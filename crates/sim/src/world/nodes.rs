@@ -1,82 +1,54 @@
-//! The simulator's driver: starts nodes, delivers their inputs, and executes their outputs.
+//! The node driver: starts and stops processes, delivers their inputs, executes their outputs, and
+//! models their disks and clocks.
 
-use quorate_causal::DotCache;
+use std::time::Duration;
 
-use super::*;
+use quorate_node::{HostStats, Input, Node, Output, RequestLogConfig, Time};
+use quorate_ring::NodeId;
+use quorate_storage::{CommitEvent, CommitSeq, DurableUpTo};
+use rand::{Rng, RngCore};
 
-/// The maximum number of bytes that a node may read from its disk for one input. An input costs no
-/// time here, so without this limit, no check would notice records that grow with their age.
-const READ_BYTES_MAX: u64 = 64 * 1024;
+use super::actors::Observation;
+use super::capacity::cost_of;
+use super::events::{Event, Stop};
+use super::host::{EPOCH_MS, new_backlogs};
+use super::{CONNECTION_CHECK_US, HOST_STATS_US, World};
+use crate::profile::Mutant;
+
 /// During an overload with faults, thousands of requests can continue in one input, for example
 /// after a timeout. Each may then read its record, which has about this size.
 const FLOOD_RECORD_BYTES: u64 = 256;
-
-impl Host {
-    pub(super) fn monitors(&self, peer: usize) -> bool {
-        let node = self.node.as_ref();
-        node.is_some_and(|node| node.monitored().contains(&NodeId(peer as u64)))
-    }
-}
+/// The disk reserve of each node.
+const DISK_RESERVE_BYTES: u64 = 1 << 30;
+/// How long a node waits for the confirmations of the others before it stops, as in the server.
+const DRAIN_US_MAX: u64 = 5_000_000;
 
 impl World {
-    /// The epoch of a node, if the node is running.
-    pub(super) fn running_epoch(&self, node: usize) -> Option<u64> {
-        let host = &self.hosts[node];
-        host.node.as_ref().map(|_| host.epoch)
-    }
-
-    /// The nodes that faults may hit. In `lifecycle`, most hosts have no node.
-    pub(super) fn installed(&self) -> Vec<usize> {
-        let all = 0..self.hosts.len();
-        all.filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
-            .collect()
-    }
-
-    /// The nodes among which clients choose. A node that has just started with another disk gets
-    /// half of the requests.
-    pub(super) fn client_nodes(&self) -> Vec<usize> {
-        let mut nodes = self.installed();
-        if let Some(replaced) = self.replaced.filter(|one| one.is_starting(self.now)) {
-            nodes.extend(vec![replaced.node; nodes.len()]);
-        }
-        nodes
-    }
-
-    /// Whether a node has the directory that `quorate init` created.
-    fn is_founder(&self, i: usize) -> bool {
-        let is_original =
-            !self.hosts[i].is_replaced || self.profile.mutant == Some(Mutant::FoundAgain);
-        is_original && self.first_layout.node(NodeId(i as u64)).is_some()
-    }
-
-    /// The layout in the configuration files of a node.
-    pub(super) fn configured_layout(&self) -> Layout {
-        if self.profile.lifecycle {
-            self.first_layout.clone()
-        } else {
-            self.settled_layout.clone()
-        }
-    }
-
-    pub(super) fn start(&mut self, i: usize) {
-        if self.gone.contains(&i) {
+    pub(crate) fn start(&mut self, i: usize) {
+        if self.cluster.gone.contains(&i) {
             return;
         }
-        self.choose_version(i);
+        self.publish(Observation::Starting(i));
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
         if self.profile.mutant == Some(Mutant::ReuseCounter) {
-            seed = self.hosts[i].seed;
+            seed = self.cluster.hosts[i].seed;
         }
-        self.mutate_disk(i);
-        let config = self.config(i);
-        let storage = self.hosts[i].disk.open();
+        self.mutator
+            .mutate_disk(self.profile.mutant, i, &self.cluster.hosts[i]);
+        let config = self.cluster.config(i);
+        let storage = self.cluster.hosts[i].disk.open();
         let reads_fail = self.begin_failing_reads(i);
-        let node = Node::new(config, self.configured_layout(), Box::new(storage), seed);
+        let node = Node::new(
+            config,
+            self.cluster.configured_layout(),
+            Box::new(storage),
+            seed,
+        );
         let mut node = match node {
             Err(_) if self.end_failing_reads(i, reads_fail) => {
                 // The node's process ends, and is started again later.
-                self.hosts[i].disk.kill();
+                self.cluster.hosts[i].disk.kill();
                 let delay = self.rng.random_range(10_000..1_000_000);
                 self.schedule(delay, Event::Start(i));
                 return;
@@ -88,12 +60,12 @@ impl World {
             ..RequestLogConfig::default()
         });
         self.end_failing_reads(i, reads_fail);
-        self.check_stored_sums(i, &node);
-        let host = &mut self.hosts[i];
+        self.publish(Observation::Started(i, &node));
+        let host = &mut self.cluster.hosts[i];
         host.node = Some(node);
         host.loss = None;
         host.epoch += 1;
-        host.backlogs = notify::new_backlogs(i, host.epoch);
+        host.backlogs = new_backlogs(i, host.epoch);
         host.syncing = false;
         host.disk_failed = false;
         host.wakes.clear();
@@ -103,119 +75,110 @@ impl World {
         self.send_host_stats(i);
     }
 
-    /// The configuration for the next start of a node.
-    pub(super) fn config(&self, i: usize) -> Config {
-        let timeout_max = Duration::from_millis(TIMEOUT_MS_MAX.into());
-        // In a long seed, frequent maintenance would take most of the time.
-        let is_long = self.ttl_skew_us > SKEW_US;
-        let variant = usize::from(self.hosts[i].seed[0]);
-        let mut config = Config {
-            me: NodeId(i as u64),
-            levels: self.hosts[i].levels,
-            secret: ContextKey::new(&SECRET),
-            defaults: BucketDefaults {
-                n: self.profile.copies,
-                ..BucketDefaults::default()
-            },
-            // These limits are small, so that work is divided into several slices, with other
-            // events in between.
-            limits: Limits {
-                slice_units: 10,
-                range_delete_rows_min: 1 + i % 2,
-                clock_page_bytes: 4,
-                // On half of the nodes, the active keys do not fit into the cache.
-                dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],
-                carried_tombstone_bytes_max: self.carried_tombstone_bytes_max(variant),
-                // The values are short. Some nodes write no headers.
-                header_value_bytes_min: [1, 1, 256][variant % 3],
-                slice_pause: Duration::from_micros(500),
-                ttl_skew_max: Duration::from_micros(self.ttl_skew_us),
-                hint_bytes_max: self.hint_bytes_max,
-                hedge_percent: self.hedge_percent,
-                repairs_max: self.repairs_max,
-                disk_backlog_bytes_max: self.disk_backlog_bytes_max,
-                background_bytes_per_second: self.background_bytes_per_second,
-                anti_entropy_interval: Duration::from_secs(match self.profile.focus {
-                    _ if is_long => 300,
-                    Some(focus) if focus.delays_anti_entropy() => 30,
-                    _ => 5,
-                }),
-                // If disks lose data in every seed, nodes must find the loss while clients still
-                // write.
-                timeout: timeout_max,
-                timeout_max,
-                tombstone_gc_interval: match self.profile.mutant {
-                    Some(Mutant::PurgeEarly) => Duration::from_millis(10),
-                    // Garbage collection would spread the tombstones before the late values arrive.
-                    _ if self.profile.focus == Some(Focus::LateMerges) => Duration::from_secs(25),
-                    _ => timeout_max,
-                },
-                scrub_interval: Duration::from_secs(if is_long {
-                    300
-                } else if !self.profile.losses {
-                    10
-                } else if self
-                    .cold_reads
-                    .as_ref()
-                    .is_some_and(|cold| cold.slows_down_scrubs())
-                {
-                    // With a shorter interval, the node would never be idle.
-                    5
-                } else {
-                    2
-                }),
-                deferral_max: match self.profile.mutant {
-                    Some(Mutant::DeferNothing) => Duration::ZERO,
-                    _ => Limits::default().deferral_max,
-                },
-                copy_bytes_per_second: self.bootstrap_bytes_per_second,
-                bootstrap_bytes_per_second: self.bootstrap_bytes_per_second,
-                ..Limits::default()
-            },
-            maintenance: true,
-            is_founder: self.is_founder(i),
-            loss: self.hosts[i].loss,
+    /// Stops a node's process at once. If `power` is true, unsynced data is lost too, except for a
+    /// random prefix.
+    pub(crate) fn crash(&mut self, i: usize, power: bool) {
+        let pending = self.cluster.hosts[i].disk.pending();
+        let keep = self
+            .rng
+            .random_range(0..=pending.last.0 - pending.durable_up_to.synced.0);
+        let host = &mut self.cluster.hosts[i];
+        if let Some(capacity) = self.cluster.capacities.get_mut(i) {
+            capacity.crash(&host.missed);
+        }
+        host.node = None;
+        host.paused = false;
+        host.missed.clear();
+        if power {
+            host.disk.crash(keep as usize);
+        } else {
+            host.disk.kill();
+        }
+        self.note(b"crash", i, keep);
+    }
+
+    pub(crate) fn pause(&mut self, i: usize, duration_us: u64) {
+        if self.cluster.hosts[i].node.is_some() && !self.cluster.hosts[i].paused {
+            self.cluster.hosts[i].paused = true;
+            self.schedule(duration_us, Event::Resume(i));
+        }
+    }
+
+    pub(super) fn resume(&mut self, i: usize) {
+        self.cluster.hosts[i].paused = false;
+        for event in std::mem::take(&mut self.cluster.hosts[i].missed) {
+            self.schedule(0, event);
+        }
+    }
+
+    /// Asks a node to stop, if it runs. It starts again after this time, or when it has stopped.
+    pub(crate) fn ask_to_stop(&mut self, node: usize, restart_us: u64) {
+        if let Some(epoch) = self.cluster.running_epoch(node)
+            && !self.cluster.hosts[node].paused
+        {
+            self.cluster.hosts[node].backlogs.set_closed(true);
+            self.input(node, Input::Drain);
+            let stop = Stop {
+                node,
+                epoch,
+                since: self.now,
+                restart_at: self.now + restart_us,
+            };
+            self.schedule(0, Event::Drained(stop));
+        }
+    }
+
+    /// Ends the process of a node that was asked to stop, once no request depends on it. Before, it
+    /// writes and syncs everything, and closes its connections.
+    pub(super) fn stop_if_drained(&mut self, stop: Stop) {
+        let i = stop.node;
+        let host = &self.cluster.hosts[i];
+        let Some(node) = host.node.as_ref().filter(|_| host.epoch == stop.epoch) else {
+            return;
         };
-        if self.profile.default_limits {
-            config.limits = Limits::default();
+        let is_overdue = self.now >= stop.since + DRAIN_US_MAX && node.in_flight() == 0;
+        if !node.is_drained() && !is_overdue {
+            return self.schedule(CONNECTION_CHECK_US, Event::Drained(stop));
         }
-        config
+        self.publish(Observation::Drained(i));
+        // The node stores the sums of its Merkle trees.
+        drop(self.cluster.hosts[i].node.take().map(Node::into_storage));
+        let disk = &self.cluster.hosts[i].disk;
+        disk.sync_up_to(disk.pending().last);
+        self.crash(i, !self.faults.os_durability);
+        for other in 0..self.cluster.hosts.len() {
+            let hears = !self.cluster.hosts[other].paused && self.network.carries(i, other);
+            if hears && self.network.reset(other, i) {
+                self.input(other, Input::Down(NodeId(i as u64)));
+            }
+        }
+        // Once the faults have ended, it starts again at once.
+        let delay = if self.healing {
+            0
+        } else {
+            stop.restart_at.saturating_sub(self.now)
+        };
+        self.schedule(delay, Event::Start(i));
     }
 
-    /// The limit for the tombstones that the overwrites of a node carry. With 0, garbage collection
-    /// purges the tombstones of all replaced values. In some seeds, all nodes have this limit.
-    fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
-        // Late merges are dangerous mostly for tombstones that do not travel with their values.
-        let has_late_merges = self.profile.focus == Some(Focus::LateMerges);
-        let seeds_in_eight = if has_late_merges { 6 } else { 1 };
-        if self.hosts[0].seed[2] % 8 < seeds_in_eight {
-            return 0;
-        }
-        // The tombstones of one actor take about 20 bytes.
-        [0, 48, 128, 128][variant / 4 % 4]
-    }
-
-    pub(super) fn input(&mut self, i: usize, input: Input) {
-        if self.hosts[i].node.is_none() {
+    pub(crate) fn input(&mut self, i: usize, input: Input) {
+        if self.cluster.hosts[i].node.is_none() {
             return;
         }
-        let notifies = self.may_notify(&input);
+        let notifies = self.mutator.may_notify(self, &input);
         let reads_fail = self.begin_failing_reads(i);
-        let (cold_before, tickets) = (
-            self.begin_cold_reads(i, &input),
-            self.hosts[i].disk.pending_tickets(),
-        );
-        let host = &mut self.hosts[i];
+        self.publish(Observation::BeforeInput(i, &input));
+        let host = &mut self.cluster.hosts[i];
         let Some(node) = host.node.as_mut() else {
             return;
         };
         let before = host.disk.read_bytes();
         let mut out = Vec::new();
-        let (cost, is_wake) = (capacity::cost_of(&input), matches!(input, Input::Wake));
+        let (cost, is_wake) = (cost_of(&input), matches!(input, Input::Wake));
         let is_flooded = self.profile.overload && self.profile.faults;
         let allowance = u64::from(is_flooded) * node.in_flight() as u64 * FLOOD_RECORD_BYTES;
         node.handle(Time(self.now), input, &mut out);
-        if let Some(capacity) = self.capacities.get_mut(i) {
+        if let Some(capacity) = self.cluster.capacities.get_mut(i) {
             capacity.charge(cost);
             if is_wake {
                 node.wake_took(cost);
@@ -226,9 +189,9 @@ impl World {
             node.note_queueing_delay(Duration::from_secs(is_congested.into()));
         }
         let read_bytes = (host.disk.read_bytes() - before).saturating_sub(allowance);
-        self.most_read = self.most_read.max((read_bytes, i, self.now));
+        self.stats.most_read = self.stats.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
-        self.end_cold_reads(i, cold_before, &tickets);
+        self.publish(Observation::AfterInput(i));
         out.retain(|output| notifies || !matches!(output, Output::Changed(..)));
         for output in out {
             self.output(i, output);
@@ -238,7 +201,7 @@ impl World {
     }
 
     pub(super) fn after_input(&mut self, i: usize) {
-        let host = &mut self.hosts[i];
+        let host = &mut self.cluster.hosts[i];
         let Some(node) = &host.node else {
             return;
         };
@@ -254,54 +217,232 @@ impl World {
         self.note_dead(i);
     }
 
+    /// Notes when a node hears that it was declared dead.
+    fn note_dead(&mut self, i: usize) {
+        let node = self.cluster.hosts[i].node.as_ref();
+        if self.fault_log.unaware_dead.contains(&i)
+            && node.is_some_and(|node| node.layouts().is_dead(NodeId(i as u64)))
+        {
+            self.fault_log.unaware_dead.remove(&i);
+            self.fault_log.heard_dead_at = self.now;
+        }
+    }
+
     pub(super) fn output(&mut self, i: usize, output: Output) {
         match output {
             Output::Send(to, mut message) => {
-                self.mutate_sent(i, &mut message);
+                self.mutator.mutate_sent(self, i, &mut message);
                 self.send(i, to.0 as usize, message);
             }
-            Output::Answer(Caller(caller), answer) => {
-                if let Some(capacity) = self.capacities.get_mut(i) {
-                    capacity.finish(self.now, Caller(caller), Some(&answer));
-                }
-                let written_at = self.check_answer(i, caller, &answer);
-                let answered = NodeAnswer {
-                    node: i,
-                    caller,
-                    answer,
-                    written_at,
-                };
-                if caller >= OWN_CALLERS {
-                    self.check_client_expiries(&answered);
-                    self.own_answers.insert(caller, answered.answer);
-                } else {
-                    self.with_workload(caller, |of, world| of.on_answer(world, answered));
-                }
+            Output::Answer(caller, answer) => self.respond(i, caller, answer),
+            Output::Event(event) => *self.stats.events.entry(event).or_default() += 1,
+            Output::Overwrite(overwrite) => {
+                self.mutator.on_overwrite(&overwrite);
+                self.publish(Observation::Overwritten(&overwrite));
             }
-            Output::Event(event) => *self.events.entry(event).or_default() += 1,
-            Output::Overwrite(overwrite) => self.on_overwrite(&overwrite),
             Output::Changed(bucket, key) => {
                 let now = self.elapsed();
-                self.hosts[i].backlogs.changed(now, &bucket, key);
+                self.cluster.hosts[i].backlogs.changed(now, &bucket, key);
             }
             Output::LimitReached(..) => {}
             // The simulator does not ask for these.
             Output::OwnReplica(_) | Output::SlowRequest(_) => {}
         }
     }
-    /// Whether some input has made a node read too much from its disk.
-    pub(super) fn has_read_too_much(&self) -> bool {
-        self.most_read.0 > READ_BYTES_MAX
+
+    /// Lets a node's disk write and sync what is pending, unless the disk is busy.
+    fn plan_sync(&mut self, i: usize) {
+        let (pending, epoch) = (
+            self.cluster.hosts[i].disk.pending(),
+            self.cluster.hosts[i].epoch,
+        );
+        let committed = pending.last;
+        let is_done = if self.faults.os_durability {
+            committed == pending.durable_up_to.written
+                && pending.sync_requested <= pending.durable_up_to.synced
+        } else {
+            committed == pending.durable_up_to.synced
+        };
+        let hangs = self.faults.hanging_disk == Some(i);
+        if hangs || self.cluster.hosts[i].syncing || self.cluster.hosts[i].disk_failed || is_done {
+            return;
+        }
+        if self.profile.mutant == Some(Mutant::AckBeforeSync) {
+            let lie = DurableUpTo {
+                written: committed,
+                synced: committed,
+            };
+            self.cluster.hosts[i].syncing = true;
+            let delay = self.sync_delay().max(self.faults.sync_us_min(i));
+            self.schedule(
+                delay,
+                Event::DiskDone {
+                    node: i,
+                    epoch,
+                    seq: committed,
+                },
+            );
+            self.input(i, Input::Durable(lie));
+            return;
+        }
+        self.cluster.hosts[i].syncing = true;
+        let capacity = self.cluster.capacities.get_mut(i);
+        let delay = capacity.map_or(0, |of| of.write(&self.cluster.hosts[i].disk))
+            + self.sync_delay().max(self.faults.sync_us_min(i));
+        self.schedule(
+            delay,
+            Event::DiskDone {
+                node: i,
+                epoch,
+                seq: committed,
+            },
+        );
     }
 
-    /// Checks how much nodes have read from their disks for one input.
-    pub(super) fn check_work(&mut self) {
-        self.check_cold_reads();
-        let (bytes, node, at) = self.most_read;
-        if self.has_read_too_much() {
-            self.violations.push(format!(
-                "node {node} read {bytes} bytes from its disk for one input at {at}"
-            ));
+    fn sync_delay(&mut self) -> u64 {
+        if self.rng.random_bool(self.faults.sync_stall) {
+            self.rng.random_range(0..1_000_000)
+        } else {
+            self.rng.random_range(50..=self.faults.sync_us_max)
+        }
+    }
+
+    pub(super) fn disk_done(&mut self, i: usize, epoch: u64, seq: CommitSeq) {
+        if self.cluster.running_epoch(i) != Some(epoch) {
+            return;
+        }
+        self.cluster.hosts[i].syncing = false;
+        let disk = self.cluster.hosts[i].disk.clone();
+        self.note(b"disk", i, seq.0);
+        let mut event = disk.write_up_to(seq);
+        let is_requested = disk.pending().sync_requested > disk.pending().durable_up_to.synced;
+        if !self.faults.os_durability || is_requested || self.rng.random_bool(0.1) {
+            // Draw the failure only now, so that no failure is still pending when the faults end.
+            if self.rng.random_bool(self.faults.sync_failure) {
+                disk.fail_next_sync();
+            }
+            self.stats.syncs += 1;
+            event = disk.sync_up_to(seq);
+        }
+        match event {
+            CommitEvent::Durable(durable_up_to) => {
+                if self.profile.mutant == Some(Mutant::AckBeforeSync) {
+                    self.plan_sync(i); // The node already has this report.
+                } else {
+                    self.input(i, Input::Durable(durable_up_to));
+                }
+            }
+            CommitEvent::DiskFailed(reason) => {
+                self.count("failed sync");
+                self.input(i, Input::DiskFailed(reason));
+                let delay = self.rng.random_range(500_000..5_000_000);
+                self.cluster.hosts[i].disk_failed = true;
+                self.schedule(delay, Event::ReplaceDisk { node: i, epoch });
+            }
+        }
+    }
+
+    pub(super) fn prefetched(&mut self, i: usize, epoch: u64, ticket: u64) {
+        if self.cluster.running_epoch(i) == Some(epoch) {
+            self.cluster.hosts[i].disk.finish_ticket(ticket);
+            self.note(b"prefetched", i, ticket);
+            self.count("cold rows");
+            self.input(i, Input::Prefetched);
+        }
+    }
+
+    /// Makes some of the node's next reads fail, if its disk has such a fault now. Returns how
+    /// many.
+    fn begin_failing_reads(&mut self, i: usize) -> u32 {
+        let chance = self.cluster.hosts[i].reads_fail;
+        if chance == 0.0 || !self.rng.random_bool(chance) {
+            return 0;
+        }
+        // Either one read fails, or one read and all later ones.
+        let count = [1, u32::MAX][self.rng.random_range(0..2)];
+        let after = self.rng.random_range(0..10);
+        self.cluster.hosts[i].disk.fail_reads(after, count);
+        count
+    }
+
+    /// Ends the injected failures. Returns whether any read failed.
+    fn end_failing_reads(&mut self, i: usize, begun: u32) -> bool {
+        if begun == 0 {
+            return false;
+        }
+        let has_failed = self.cluster.hosts[i].disk.fail_reads(0, 0) < begun;
+        if has_failed {
+            self.count("failed read");
+        }
+        has_failed
+    }
+
+    /// Tells a node that its disk is nearly full, or that it has room again.
+    pub(crate) fn fill_disk(&mut self, i: usize, full: bool) {
+        self.note(b"disk full", i, u64::from(full));
+        self.cluster.hosts[i].full = full;
+        self.send_host_stats(i);
+    }
+
+    /// The free space of a node's disk. During faults, every other full node has no reserve left.
+    fn disk_free_bytes(&self, i: usize) -> u64 {
+        if !self.cluster.hosts[i].full {
+            2 * DISK_RESERVE_BYTES
+        } else if !self.healing && i.is_multiple_of(2) {
+            0
+        } else {
+            DISK_RESERVE_BYTES - 1
+        }
+    }
+
+    /// The time of day according to a node's clock, in milliseconds since the Unix epoch.
+    pub(crate) fn clock_ms(&self, i: usize) -> u64 {
+        let host = &self.cluster.hosts[i];
+        (EPOCH_MS + self.now / 1_000).saturating_add_signed(host.offset_ms + host.jump_ms)
+    }
+
+    /// Makes a node's clock wrong by so many milliseconds, or right with 0.
+    pub(crate) fn set_jump(&mut self, i: usize, jump_ms: i64) {
+        self.cluster.hosts[i].jump_ms = jump_ms;
+        if jump_ms != 0 {
+            self.fault_log.clocks_jumped.insert(i);
+        }
+        self.send_host_stats(i);
+    }
+
+    /// Gives a node its host statistics and the time of day.
+    pub(crate) fn send_host_stats(&mut self, i: usize) {
+        if self.cluster.hosts[i].paused {
+            return;
+        }
+        let host_stats = HostStats {
+            disk_free_bytes: Some(self.disk_free_bytes(i)),
+            disk_reserve_bytes: DISK_RESERVE_BYTES,
+            is_saturated: self.has_backlog(i),
+            reads_hang: self.cluster.hosts[i].reads_hang_until > self.now,
+            clock_ms: self.clock_ms(i),
+            ..HostStats::default()
+        };
+        self.input(i, Input::HostStats(Box::new(host_stats)));
+        // Deferred background work must be safe under all other faults.
+        let is_overloaded =
+            self.cluster.hosts[i].seed[1].is_multiple_of(8) && !self.scope.is_calm && !self.healing;
+        if let Some(node) = self.cluster.hosts[i]
+            .node
+            .as_mut()
+            .filter(|_| is_overloaded && !self.profile.overload)
+        {
+            node.note_overload();
+        }
+        if let Some(symptom) = self.cluster.hosts[i].node.as_ref().and_then(Node::symptom) {
+            self.count(symptom.text());
+        }
+    }
+
+    pub(super) fn send_host_stats_to_all(&mut self) {
+        self.schedule(HOST_STATS_US, Event::HostStats);
+        for i in 0..self.cluster.hosts.len() {
+            self.send_host_stats(i);
         }
     }
 }

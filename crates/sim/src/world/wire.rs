@@ -1,6 +1,15 @@
 //! The network model: latency, loss, duplication and delivery of messages.
 
-use super::*;
+use quorate_node::Input;
+use quorate_protocol::{MaintenanceReply, Message, ReplicaReply, ReplicaRequest};
+use quorate_ring::NodeId;
+use rand::Rng;
+
+use super::actors::{Actors, Observation};
+use super::events::Event;
+use super::{CONNECTION_CHECK_US, World};
+use crate::fault_model::LATE_MERGE_US_MAX;
+use crate::network::ConnectionChange;
 
 /// Maximum additional time until a replica's records arrive, if disks lose data in every seed. It
 /// is shorter than the timeout of the node that asked for them.
@@ -8,11 +17,35 @@ const REPAIR_US_MAX: u64 = 2_000_000;
 
 impl World {
     /// The time until a message arrives, in microseconds.
-    pub(super) fn delay(&mut self) -> u64 {
+    pub(crate) fn delay(&mut self) -> u64 {
         if self.rng.random_bool(self.faults.straggler) {
             self.rng.random_range(0..2_000_000)
         } else {
             self.rng.random_range(100..=self.faults.delay_us_max)
+        }
+    }
+
+    /// The additional latency of a message if the nodes are in different regions.
+    pub(crate) fn distance_us(&self, from: usize, to: usize) -> u64 {
+        if self.cluster.is_far(from, to) {
+            self.faults.region_delay_us
+        } else {
+            0
+        }
+    }
+
+    /// How long a message waits for the link to another region. Only copies that no client waits
+    /// for do, because they have a lower priority.
+    fn queueing_us(&mut self, from: usize, to: usize, message: &Message) -> u64 {
+        let is_copy = matches!(
+            message,
+            Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.route.quiet
+        );
+        let most = self.faults.copy_queue_us_max;
+        if most > 0 && is_copy && self.cluster.is_far(from, to) {
+            self.rng.random_range(0..most)
+        } else {
+            0
         }
     }
 
@@ -31,7 +64,7 @@ impl World {
         if self.profile.losses && !self.healing {
             return self.rng.random_range(0..REPAIR_US_MAX);
         }
-        if self.is_far(from, to) && self.faults.slow_link_delay_us > 0 {
+        if self.cluster.is_far(from, to) && self.faults.slow_link_delay_us > 0 {
             self.count("slow records");
             self.faults.slow_link_delay_us
         } else {
@@ -57,31 +90,20 @@ impl World {
     }
 
     pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
-        self.messages += 1;
+        self.stats.messages += 1;
         if let Message::Request(id, ..) | Message::Replica(id, ..) = &message {
             self.network.on_request(self.now, from, to, *id);
         }
-        self.check_dots(&message);
-        for workload in &mut self.workloads {
-            workload.on_message(self.now, &message);
-        }
-        match &message {
-            Message::Request(id, _, Request::Write(_)) => {
-                self.forwarded_writes.insert((from, *id), self.now);
-            }
-            Message::Answer(id, answer) => {
-                let since = self.forwarded_writes.remove(&(to, *id));
-                self.check_expiries(from, answer, self.age_ms(since));
-            }
-            _ => {}
-        }
-        self.check_timestamps(from, &message);
-        self.check_residency(to, &message);
-        self.check_erasure_report(from, &message);
-        let Some(epoch) = self.running_epoch(to) else {
+        self.sent_values.record(&message, &mut self.violations);
+        self.publish(Observation::Sent {
+            from,
+            to,
+            message: &message,
+        });
+        let Some(epoch) = self.cluster.running_epoch(to) else {
             return;
         };
-        if !self.may_send(from, to, &message) {
+        if !self.cluster.may_send(from, to, &message) {
             return;
         }
         // A forwarded request is never duplicated. Each copy would take effect, and real nodes send
@@ -101,11 +123,15 @@ impl World {
             if is_about_layouts && self.rng.random_bool(self.faults.layouts_loss) {
                 continue;
             }
-            if is_about_layouts && self.faults.has_zombies && self.unaware_dead.contains(&to) {
+            if is_about_layouts
+                && self.faults.has_zombies
+                && self.fault_log.unaware_dead.contains(&to)
+            {
                 continue;
             }
             if is_about_layouts
                 && self
+                    .fault_log
                     .replaced
                     .is_some_and(|one| one.misses_layouts(to, self.now))
             {
@@ -114,7 +140,7 @@ impl World {
             let Some(merge_delay) = self.delay_of_merge(&message) else {
                 continue;
             };
-            let link = self.capacities.get_mut(from);
+            let link = self.cluster.capacities.get_mut(from);
             let delay = link.map_or(0, |link| link.transmit(self.now, &message))
                 + self.delay().max(self.faults.delay_us_min(to))
                 + merge_delay
@@ -135,7 +161,7 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, epoch: u64, message: Message) {
-        if self.running_epoch(to) != Some(epoch) || !self.network.carries(from, to) {
+        if self.cluster.running_epoch(to) != Some(epoch) || !self.network.carries(from, to) {
             return;
         }
         if let Message::Answer(id, _) | Message::Reply(id, _) = &message {
@@ -143,9 +169,9 @@ impl World {
         }
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();
-        self.bytes += bytes.len() as u64;
+        self.stats.bytes += bytes.len() as u64;
         self.note(b"deliver", to, from as u64);
-        self.trace.update(&bytes);
+        self.stats.trace.update(&bytes);
         let mut message = match Message::decode(&bytes) {
             Ok(message) => message,
             Err(error) => {
@@ -154,34 +180,34 @@ impl World {
                 return;
             }
         };
-        self.with_workload(workloads::linearizable::CALLERS, |workload, world| {
+        Actors::each_workload(self, |workload, world| {
             workload.on_delivery(world, from, to, &mut message);
         });
-        let stored = self.values_to_repair(to);
-        if let Some(message) = self.mutate_message(from, to, message) {
-            self.input(to, Input::Message(NodeId(from as u64), message));
-            self.check_repairs(to, &stored);
+        self.publish(Observation::BeforeDelivery(to));
+        if let Some(reply) = self.mutator.mutate_message(self, from, to, &mut message) {
+            return self.send(to, from, reply);
         }
+        self.input(to, Input::Message(NodeId(from as u64), message));
+        self.publish(Observation::AfterDelivery(to));
     }
 
     /// Lets each node's transport check its connections, and tells the node about changes.
     pub(super) fn check_connections(&mut self) {
         self.schedule(CONNECTION_CHECK_US, Event::CheckConnections);
-        if self.profile.changes || self.profile.updates {
-            self.check_layouts();
-        }
-        if self.profile.updates {
-            self.check_versions();
-        }
-        (0..self.hosts.len()).for_each(|i| self.answer_notify_requests(i));
-        let epochs: Vec<Option<u64>> = (0..self.hosts.len())
-            .map(|i| self.running_epoch(i).filter(|_| !self.hosts[i].paused))
+        self.publish(Observation::Tick);
+        (0..self.cluster.hosts.len()).for_each(|i| self.answer_notify_requests(i));
+        let epochs: Vec<Option<u64>> = (0..self.cluster.hosts.len())
+            .map(|i| {
+                self.cluster
+                    .running_epoch(i)
+                    .filter(|_| !self.cluster.hosts[i].paused)
+            })
             .collect();
         let noticed = self.network.check_connections(
             self.now,
             &mut self.rng,
             |i| epochs[i],
-            |a, b| self.hosts[a].monitors(b),
+            |a, b| self.cluster.hosts[a].monitors(b),
         );
         for (a, b, what) in noticed {
             let peer = NodeId(b as u64);

@@ -1,0 +1,63 @@
+//! Checks that all nodes agree on each layout version.
+
+use std::collections::BTreeMap;
+
+use quorate_node::Event as NodeEvent;
+
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+
+#[derive(Default)]
+pub(crate) struct LayoutChecker {
+    /// The digest of the layout of each version that any node has used.
+    layout_digests: BTreeMap<u64, [u8; 32]>,
+}
+
+impl Checker for LayoutChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Tick if world.profile.changes || world.profile.updates => {
+                self.check_layouts(world)
+            }
+            // Only the lost nodes may have known that a layout was chosen. The other nodes may then
+            // choose a different layout with the same version.
+            Observation::NodesDestroyed => self.layout_digests.clear(),
+            _ => {}
+        }
+    }
+}
+
+impl LayoutChecker {
+    /// Checks that no two nodes ever use different layouts of the same version.
+    fn check_layouts(&mut self, world: &mut World) {
+        let mut split = Vec::new();
+        for node in world
+            .cluster
+            .hosts
+            .iter()
+            .filter_map(|host| host.node.as_ref())
+        {
+            for layout in node.layouts().all() {
+                let digest = layout.digest();
+                let known = self
+                    .layout_digests
+                    .entry(layout.version())
+                    .or_insert(digest);
+                if *known != digest {
+                    split.push(layout.version());
+                }
+            }
+        }
+        if world.stats.events.contains_key(&NodeEvent::LayoutsUnsound) {
+            world
+                .violations
+                .push("a node was sent layouts that cannot be valid".to_owned());
+            world.stats.events.remove(&NodeEvent::LayoutsUnsound);
+        }
+        for version in split {
+            world
+                .violations
+                .push(format!("there are two layouts of version {version}"));
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Checks the timestamps and the data residency of replicated records.
+
+use quorate_causal::Record;
+use quorate_crdt::{lww, redis};
+use quorate_protocol::{
+    BucketId, BucketKind, CLOCK_OFF_MAX, KeyRecord, MaintenanceReply, MaintenanceRequest, Message,
+    ReplicaReply, ReplicaRequest,
+};
+
+use crate::topology::HOME;
+use crate::types::KINDS;
+use crate::workloads::crdt;
+use crate::workloads::crdt::may_hold_crdt;
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+use crate::world::host::EPOCH_MS;
+
+pub(crate) struct MessageChecker;
+
+impl Checker for MessageChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        if let Observation::Sent { from, to, message } = observation {
+            check_timestamps(world, from, message);
+            check_residency(world, to, message);
+        }
+    }
+}
+
+/// Checks that no node sends a timestamp from the future, which would win over later
+/// acknowledged writes. This is not checked if several clocks jumped, because their nodes may
+/// have considered each other's clocks right.
+fn check_timestamps(world: &mut World, from: usize, message: &Message) {
+    let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message else {
+        return;
+    };
+    if world.fault_log.clocks_jumped.len() != 1 {
+        return;
+    }
+    let limit_ms = EPOCH_MS + world.now / 1_000 + CLOCK_OFF_MAX.as_millis() as u64;
+    for change in &merge.changes {
+        let record = Record::decode(&change.record).unwrap_or_default();
+        let timestamp_ms = match lww::latest(&record) {
+            Ok(latest) => latest.map_or(0, |latest| latest.timestamp.ms),
+            Err(_) => redis::latest_epoch_ms(&record).unwrap_or(0),
+        };
+        if timestamp_ms > limit_ms {
+            world.violations.push(format!(
+                "node {from} sent a write whose timestamp is from a wrong clock"
+            ));
+        }
+    }
+}
+
+/// Checks that no node is sent a record of a bucket that is restricted to other regions.
+fn check_residency(world: &mut World, to: usize, message: &Message) {
+    // If a disk lost data, its node may have lost the bucket table, and with it the
+    // restriction.
+    if may_hold_crdt(world, to) || !world.fault_log.lost_disks.is_empty() {
+        return;
+    }
+    let of = |records: &[KeyRecord]| records.iter().map(|r| r.bucket).collect();
+    let buckets: Vec<BucketId> = match message {
+        Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
+            merge.changes.iter().map(|c| c.bucket).collect()
+        }
+        Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => match &**asked {
+            MaintenanceRequest::Reconcile(asked) => of(&asked.records),
+            _ => return,
+        },
+        Message::Reply(_, ReplicaReply::Maintenance(reply)) => match &**reply {
+            MaintenanceReply::Stream(Some(page)) => of(&page.records),
+            _ => return,
+        },
+        _ => return,
+    };
+    let kinds = KINDS.into_iter();
+    let kinds = kinds.filter(|kind| *kind != BucketKind::Register);
+    let restricted: Vec<BucketId> = kinds
+        .map(|kind| BucketId::new(&crdt::bucket_of(kind), 0))
+        .collect();
+    if buckets
+        .iter()
+        .any(|id| restricted.contains(&id.with_generation(0)))
+    {
+        world.violations.push(format!(
+            "node {to} is outside of region '{HOME}', but was sent a record of a bucket that \
+             is restricted to it"
+        ));
+    }
+}

@@ -1,0 +1,33 @@
+//! Invariants that hold under all workloads and faults. Each workload has further checks.
+
+pub(crate) mod convergence;
+pub(crate) mod erasure;
+mod layouts;
+mod messages;
+mod overwrites;
+mod repairs;
+mod responses;
+mod status;
+mod storage;
+
+use self::erasure::ErasureChecker;
+use self::layouts::LayoutChecker;
+use self::messages::MessageChecker;
+use self::overwrites::OverwriteChecker;
+use self::repairs::RepairChecker;
+use self::responses::ResponseChecker;
+use self::status::StatusChecker;
+use self::storage::StorageChecker;
+use crate::world::actors::Actors;
+
+/// Adds all checkers to a run. `keys` are the keys of the register workload.
+pub(crate) fn add_checkers(actors: &mut Actors, keys: &[String]) {
+    actors.add_checker(ErasureChecker::new(keys));
+    actors.add_checker(LayoutChecker::default());
+    actors.add_checker(MessageChecker);
+    actors.add_checker(OverwriteChecker);
+    actors.add_checker(RepairChecker::new(keys));
+    actors.add_checker(ResponseChecker);
+    actors.add_checker(StatusChecker);
+    actors.add_checker(StorageChecker);
+}

@@ -1,0 +1,171 @@
+//! Invariant checks of plain overwrites: self-contained records, and the headers in Merkle leaves
+//! (decision 51).
+
+use quorate_causal::{Dot, DotSet, Record, Sibling};
+use quorate_crdt::{header_of, sole_value, without_data};
+use quorate_node::Node;
+use quorate_storage::{Family, Storage};
+
+use super::convergence::keys_with_replicas;
+use crate::formats::{DIGEST_BYTES, PARTITION_BYTES, record_row_of};
+use crate::losses::Loss;
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+
+pub(crate) struct OverwriteChecker;
+
+impl Checker for OverwriteChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Poll => check_overwrites(world),
+            Observation::Converged => check_overwrites_at_rest(world),
+            _ => {}
+        }
+    }
+}
+
+/// A stored record. `None` if it is absent or corrupt.
+fn record_at(storage: &dyn Storage, row: &[u8]) -> Option<Record> {
+    Record::decode(&storage.get(Family::Records, row).ok()??).ok()
+}
+
+/// Checks the synced state of all disks while faults happen.
+fn check_overwrites(world: &mut World) {
+    // In short seeds, this would take most of the time.
+    let is_short = world.profile.linearizable || world.profile.is_about_alterations();
+    if is_short || !world.violations.is_empty() {
+        return;
+    }
+    check_headers(world);
+    // A replica that recovers or is being bootstrapped gets values before it adopts a clock.
+    if world.fault_log.lost_disks.is_empty() && !world.profile.changes && !world.profile.retirements
+    {
+        check_self_contained_records(world);
+    }
+}
+
+/// The same after the replicas have converged.
+fn check_overwrites_at_rest(world: &mut World) {
+    check_headers(world);
+    check_self_contained_records(world);
+}
+
+/// Checks the synced records of all disks. The header in a leaf must be that of its record, and
+/// no record may have the truncated value of a header.
+fn check_headers(world: &mut World) {
+    for i in 0..world.cluster.hosts.len() {
+        // Reads from a copy do not change the cache of the disk.
+        let disk = world.cluster.hosts[i].disk.copy();
+        let storage = disk.open();
+        for leaf in disk.keys(Family::Trees) {
+            let row = record_row_of(&leaf);
+            let (Ok(Some(stored)), Some(record)) =
+                (storage.get(Family::Trees, &leaf), record_at(&storage, &row))
+            else {
+                continue;
+            };
+            let header = stored.get(DIGEST_BYTES..).unwrap_or_default();
+            let is_stale = !header.is_empty()
+                && header_of(&record).is_none_or(|expected| expected.encode() != header);
+            if is_stale || record.live().iter().any(|value| is_truncated(world, value)) {
+                let what = if is_stale {
+                    "a stale header"
+                } else {
+                    "a truncated value"
+                };
+                let key = String::from_utf8_lossy(&row[PARTITION_BYTES + 16..]);
+                let why = format!("key {key}: node {i} stores {what}");
+                return world.violations.push(why);
+            }
+            count_overwrites(world, &record, !header.is_empty());
+        }
+    }
+}
+
+/// Whether a value has only the first part of the payload that was sent with its dot.
+fn is_truncated(world: &World, value: &Sibling) -> bool {
+    let sent = world.sent_values.dots().get(&value.range.dot);
+    sent.is_some_and(|(_, whole, _)| {
+        whole.len() > value.payload.len()
+            && whole.starts_with(&value.payload)
+            && without_data(whole).as_ref() != Some(&value.payload)
+    })
+}
+
+/// Counts the states of records, so that tests can require that seeds reach them.
+fn count_overwrites(world: &mut World, record: &Record, has_header: bool) {
+    let awaits_purge = record.needs_purge() && sole_value(record).is_some();
+    for (name, is_so) in [
+        ("header", has_header),
+        ("self-contained record", record.is_self_contained()),
+        ("sole value that awaits a purge", awaits_purge),
+    ] {
+        if is_so {
+            world.count(name);
+        }
+    }
+}
+
+/// Checks the self-contained records of all keys (rule R14). No garbage collection spreads
+/// their tombstones. So each replica with the same value must reject what they remove.
+fn check_self_contained_records(world: &mut World) {
+    let hosts = world.cluster.hosts.iter().enumerate();
+    let nodes = hosts.map(|(i, host)| {
+        host.node
+            .as_ref()
+            .map(|_| world.cluster.peek(i, &host.disk))
+    });
+    let nodes: Vec<Option<Node>> = nodes.collect();
+    for (bucket, key, replicas) in keys_with_replicas(world) {
+        // The tombstones of a lost record are lost with it.
+        let is_lost = |loss: &Loss| loss.key.as_ref() == Some(&key);
+        if world.fault_log.losses.iter().any(is_lost) {
+            continue;
+        }
+        let records = replicas.into_iter().filter_map(|i| {
+            let node = nodes[i].as_ref()?;
+            let record = Record::decode(&node.inspect().stored(&bucket, &key)?).ok()?;
+            Some((i, node, record))
+        });
+        let records: Vec<(usize, &Node, Record)> = records.collect();
+        for (holder, _, whole) in records.iter().filter(|one| one.2.is_self_contained()) {
+            for (i, node, record) in &records {
+                let mut values = whole.live().iter().filter(|value| !value.is_expiry());
+                if !values.any(|value| record.find(value.range.dot).is_some()) {
+                    continue;
+                }
+                let mut lacking = whole.tombstones().clone();
+                lacking.subtract(record.tombstones());
+                if let Some(dot) = first_unseen(world, node, &bucket, &key, &lacking) {
+                    world.violations.push(format!(
+                        "key {key}: node {i} would accept {dot}, although it has the value of \
+                         node {holder}, whose self-contained record removes it"
+                    ));
+                }
+            }
+        }
+    }
+}
+
+/// A dot of a key among these tombstones that a node has not seen. Their intervals also have
+/// the counters of other keys.
+fn first_unseen(
+    world: &World,
+    node: &Node,
+    bucket: &str,
+    key: &str,
+    among: &DotSet,
+) -> Option<Dot> {
+    if among.is_empty() {
+        return None;
+    }
+    let generation = node.generation_of(bucket);
+    let seen = node.inspect().seen_of(bucket, generation, key).ok()?;
+    let of_key = world
+        .sent_values
+        .dots()
+        .iter()
+        .filter(|(_, (at, ..))| at == key);
+    let mut dots = of_key.map(|(dot, _)| *dot);
+    dots.find(|dot| among.contains(*dot) && !seen.contains(*dot))
+}

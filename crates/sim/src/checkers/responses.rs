@@ -1,0 +1,159 @@
+//! Rules for the responses to all clients:
+//!
+//! - A request gets one answer, unless its node stops or its client leaves.
+//! - The answer is one that such a request can have.
+//! - An answer shows only content of the bucket's kind.
+//! - If an operation adds something to a counter, set or map, and its client asks for the value,
+//!   the answer shows a value, unless the value may have expired.
+
+use quorate_crdt::Operation;
+use quorate_protocol::{
+    Action, Answer, BucketKind, Change, KeyAnswer, KeyContent, KeyWrite, Request,
+};
+
+use crate::formats::plain;
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+use crate::world::rpc::{NodeAnswer, OpenRequest};
+
+/// The shortest lifetime of a value, in microseconds. It counts from the time when a node gets the
+/// request, although the write may have to wait for a read in all regions.
+const LIFETIME_US_MIN: u64 = 1_000_000;
+
+/// Whether an operation adds something and removes nothing.
+fn only_adds(operation: &Operation) -> bool {
+    match operation {
+        Operation::Increment(_) | Operation::BoundedIncrement { .. } | Operation::Assign(_) => true,
+        Operation::Change { remove, .. } => remove.is_empty(),
+        Operation::Update { update, remove } => remove.is_empty() && update.values().all(only_adds),
+        Operation::Flag(is_on) => *is_on,
+        Operation::Delete | Operation::Redis(_) => false,
+    }
+}
+
+/// Whether a key certainly has a value after this change, unless the value has expired.
+fn leaves_a_value(change: &Change) -> bool {
+    let mut operations = change.operations.iter();
+    operations.all(|bytes| Operation::decode(bytes).is_ok_and(|operation| only_adds(&operation)))
+}
+
+/// Whether the content is of the kind of its bucket. The names of buckets with counters, sets and
+/// maps end with their kind. The bucket of the collections has the kind `redis`.
+fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
+    let mut kinds = BucketKind::ALL.into_iter().filter(|kind| kind.is_crdt());
+    let kind = if bucket.ends_with("collections") {
+        Some(BucketKind::Redis)
+    } else {
+        kinds.find(|kind| bucket.ends_with(kind.name()))
+    };
+    match content {
+        KeyContent::Values { .. } => kind.is_none(),
+        KeyContent::Crdt(crdt) => kind == Some(crdt.kind),
+    }
+}
+
+/// Whether a successful write can have this answer about one of its keys. If the coordinator could
+/// not store its own copy, the answer lacks the values although the client asked for them.
+fn can_answer(
+    action: &Action,
+    return_body: bool,
+    may_have_expired: bool,
+    answer: &KeyAnswer,
+) -> bool {
+    match (action, answer) {
+        (Action::Change(_), KeyAnswer::Replies(_)) => true,
+        (_, KeyAnswer::Replies(_)) => false,
+        (Action::Put(_), KeyAnswer::Written { context }) => !context.is_empty(),
+        (_, KeyAnswer::Written { context }) => context.is_empty(),
+        (Action::Delete | Action::Lock(_), _) => false,
+        (Action::Expire(_), KeyAnswer::Absent) => true,
+        (Action::Change(change), KeyAnswer::Absent) => {
+            return_body && (may_have_expired || !leaves_a_value(change))
+        }
+        (_, KeyAnswer::Found(_) | KeyAnswer::Absent) => return_body,
+    }
+}
+
+/// Whether a request can have this answer. `may_have_expired` says whether a value may have expired
+/// since the node got the request.
+fn is_possible(request: &Request, may_have_expired: bool, answer: &Answer) -> bool {
+    match (request, answer) {
+        // Every running node knows its status.
+        (Request::Status, _) => matches!(answer, Answer::Status(_)),
+        (_, Answer::Refused(_) | Answer::QuorumTimeout(_)) => true,
+        (Request::Get(get), Answer::Keys(keys)) => match &keys[..] {
+            [KeyAnswer::Found(content)] => has_right_kind(&get.bucket, content),
+            [KeyAnswer::Absent] => true,
+            [KeyAnswer::Replies(_)] => get.commands.is_some(),
+            _ => false,
+        },
+        (Request::Write(write), Answer::Keys(keys) | Answer::FencedKeys { keys, .. }) => {
+            let is_possible = |(key, answer): (&KeyWrite, &KeyAnswer)| {
+                can_answer(
+                    &key.action,
+                    write.options.return_body,
+                    may_have_expired,
+                    answer,
+                ) && !matches!(answer, KeyAnswer::Found(c) if !has_right_kind(&key.bucket, c))
+            };
+            write.keys.len() == keys.len() && write.keys.iter().zip(keys).all(is_possible)
+        }
+        (Request::Write(write), Answer::Lock(_)) => matches!(write.keys[0].action, Action::Lock(_)),
+        (Request::Describe, Answer::Described(_))
+        | (Request::List(_), Answer::Listed(_))
+        | (Request::Bucket(_), Answer::Bucket(_))
+        | (Request::Buckets, Answer::Buckets(_))
+        | (Request::Repair(_), Answer::Repaired(_))
+        | (Request::Layouts, Answer::Layouts(_))
+        | (Request::SetThrottle(_), Answer::Throttle(_))
+        | (Request::Apply(_), Answer::Applied(_)) => true,
+        _ => false,
+    }
+}
+
+pub(crate) struct ResponseChecker;
+
+impl Checker for ResponseChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Responded(answered, request) => check_answer(world, answered, request),
+            Observation::Drained(node) => check_all_answered(world, Some(node)),
+            Observation::Quiescent => check_all_answered(world, None),
+            _ => {}
+        }
+    }
+}
+
+/// Checks that a response is the first one for its request, and matches it.
+fn check_answer(world: &mut World, answered: &NodeAnswer, request: Option<&OpenRequest>) {
+    let (i, caller, answer) = (answered.node, answered.caller, &answered.answer);
+    let Some(asked) = request else {
+        world.violations.push(format!(
+            "node {i} answered request {caller}, which has its answer already: {answer:?}"
+        ));
+        return;
+    };
+    let inner = plain(answer);
+    let answer = inner.as_ref().unwrap_or(answer);
+    let may_have_expired =
+        world.now - asked.at >= LIFETIME_US_MIN || !world.fault_log.clocks_jumped.is_empty();
+    if !is_possible(&asked.request, may_have_expired, answer) {
+        world.violations.push(format!(
+            "node {i} answered {:?} from {} with {answer:?} at {}",
+            asked.request, asked.at, world.now
+        ));
+    }
+}
+
+/// Checks that nodes have answered all requests. `of` selects one node.
+fn check_all_answered(world: &mut World, of: Option<usize>) {
+    for ((i, _), asked) in &world.requests.open {
+        let is_running = world.cluster.running_epoch(*i) == Some(asked.epoch);
+        if is_running && !asked.is_left && of.is_none_or(|of| of == *i) {
+            world.violations.push(format!(
+                "node {i} has not answered {:?} from {}",
+                asked.request, asked.at
+            ));
+        }
+    }
+}

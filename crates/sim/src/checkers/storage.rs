@@ -1,0 +1,39 @@
+//! Checks the stored Merkle sums at startup, and the bytes that nodes read per input.
+
+use quorate_node::Node;
+
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+
+pub(crate) struct StorageChecker;
+
+impl Checker for StorageChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Started(i, node) => check_stored_sums(world, i, node),
+            Observation::Finished => check_work(world),
+            _ => {}
+        }
+    }
+}
+
+/// Checks a node that has just started. If it uses stored sums, they must count its keys.
+fn check_stored_sums(world: &mut World, i: usize, node: &Node) {
+    let counted = node.inspect().keys_held();
+    if counted.is_some() && !world.scope.may_corrupt() && counted != node.inspect().keys_stored() {
+        world.violations.push(format!(
+            "node {i} starts with sums of {counted:?} keys, but stores {:?}",
+            node.inspect().keys_stored()
+        ));
+    }
+}
+
+/// Checks how much nodes have read from their disks for one input.
+fn check_work(world: &mut World) {
+    let (bytes, node, at) = world.stats.most_read;
+    if world.stats.has_read_too_much() {
+        world.violations.push(format!(
+            "node {node} read {bytes} bytes from its disk for one input at {at}"
+        ));
+    }
+}

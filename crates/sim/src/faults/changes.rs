@@ -1,0 +1,172 @@
+//! Topology changes: operators rebalance the cluster under load and faults.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{ApplyLayout, Request};
+use quorate_ring::NodeId;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use super::alterations::draw_alterations;
+use super::disaster::{FORCE_EVERY_US, force_layout, lose_nodes};
+use super::{declare_dead, is_operator_free, set_throttle};
+use crate::topology::node_spec;
+use crate::world::actors::{Cue, Fault, Need, Observation};
+use crate::world::{CONNECTION_CHECK_US, World};
+
+pub(crate) struct LayoutChanges {
+    /// The mean time between two changes, in microseconds.
+    gap_us: u64,
+}
+
+impl Fault for LayoutChanges {
+    fn start(&mut self, world: &mut World) {
+        if !world.actors.needs(Need::TimeToCreate) {
+            self.schedule_next(world);
+        }
+    }
+
+    fn on_timer(&mut self, world: &mut World) {
+        if !world.healing {
+            self.change(world);
+        }
+    }
+
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        if let Observation::Cue(Cue::Ready { .. }) = observation {
+            self.schedule_next(world);
+        }
+    }
+}
+
+impl LayoutChanges {
+    pub(crate) fn new(gap_us: u64) -> Self {
+        LayoutChanges { gap_us }
+    }
+
+    fn schedule_next(&self, world: &mut World) {
+        let gap_us = world.rng.random_range(0..self.gap_us * 2);
+        world.set_timer::<Self>(gap_us);
+    }
+
+    /// An operator asks a random node to change the layout. The change adds a node, removes one,
+    /// replaces one, changes a weight, or changes many nodes at once. Sometimes two operators do
+    /// this at the same time, or while another change is under way. With
+    /// [alterations](super::alterations), a change may also alter a replica set, or only do that.
+    fn change(&self, world: &mut World) {
+        if (world.profile.restarts || world.profile.home_moves) && !is_operator_free(world) {
+            return world.set_timer::<Self>(CONNECTION_CHECK_US);
+        }
+        world.fault_log.applied_at = world.now;
+        if world.cluster.has_lost_members() {
+            force_layout(world);
+            return world.set_timer::<Self>(FORCE_EVERY_US);
+        }
+        // With several regions, a replica set could lose all its regions.
+        let may_lose_nodes = world.scope.may_declare_dead
+            && !world.faults.has_zombies
+            && !world.profile.linearizable
+            && world.profile.regions == 1;
+        if may_lose_nodes && world.rng.random_bool(0.1) && lose_nodes(world) {
+            return world.set_timer::<Self>(FORCE_EVERY_US);
+        }
+        let operators = if world.rng.random_bool(0.3) { 2 } else { 1 };
+        for _ in 0..operators {
+            let asked = world.rng.random_range(0..world.cluster.hosts.len());
+            let Some(node) = &world.cluster.hosts[asked].node else {
+                continue;
+            };
+            let known = node.layouts().clone();
+            if !known.changes.is_empty() && world.rng.random_bool(0.5) {
+                continue;
+            }
+            let current = known.newest();
+            let mut members: BTreeMap<usize, u32> = BTreeMap::new();
+            for spec in current.nodes() {
+                members.insert(spec.id.0 as usize, spec.weight);
+            }
+            let outside: Vec<usize> = (0..world.cluster.hosts.len())
+                .filter(|i| !members.contains_key(i) && !world.cluster.gone.contains(i))
+                .collect();
+            let inside: Vec<usize> = members.keys().copied().collect();
+            let leaver = inside.choose(&mut world.rng).copied();
+            let joiner = outside.choose(&mut world.rng).copied();
+            let only_alters = world.profile.home_moves
+                || (world.profile.alterations && world.rng.random_bool(0.5));
+            let what = match (world.rng.random_range(0..6), joiner, leaver) {
+                _ if only_alters => "same nodes",
+                (4 | 5, ..) => {
+                    let all: Vec<usize> = (0..world.cluster.hosts.len())
+                        .filter(|i| !world.cluster.gone.contains(i))
+                        .collect();
+                    let many = world.rng.random_range(3..=all.len());
+                    members = all
+                        .choose_multiple(&mut world.rng, many)
+                        .map(|i| (*i, 1))
+                        .collect();
+                    "many at once"
+                }
+                (0, Some(joiner), _) => {
+                    members.insert(joiner, 1);
+                    "join"
+                }
+                (1, _, Some(leaver)) if members.len() > 3 => {
+                    members.remove(&leaver);
+                    "leave"
+                }
+                (2, Some(joiner), Some(leaver)) => {
+                    members.remove(&leaver);
+                    members.insert(joiner, 1);
+                    "replace"
+                }
+                (_, _, Some(one)) => {
+                    let weight = world.rng.random_range(1..4);
+                    members.insert(one, weight);
+                    "weight"
+                }
+                _ => continue,
+            };
+            // Only an alteration may change the number of replicas, because of numeric quorums.
+            if world.cluster.machines_of(members.keys()) < usize::from(world.profile.copies) {
+                continue;
+            }
+            let (regions, machines) = (world.profile.regions, world.cluster.machines);
+            let nodes = members
+                .iter()
+                .map(|(i, weight)| node_spec(*i, *weight, regions, machines));
+            let nodes = Vec::from_iter(nodes);
+            let Some(alterations) = draw_alterations(world, current, &nodes) else {
+                continue;
+            };
+            // If a member is removed, it may also be declared dead. It may still be running, and
+            // may hear of this only later. No node is declared dead in seeds in which disks lose
+            // data too, because two copies could then be lost.
+            let mut dead = BTreeSet::new();
+            let left_out = inside.iter().find(|i| !members.contains_key(i));
+            // A linearizable bucket must keep a majority.
+            let has_enough = !world.profile.linearizable || world.fault_log.losses.is_empty();
+            if let Some(left_out) = left_out.filter(|_| world.scope.may_declare_dead && has_enough)
+                && world.rng.random_bool(0.5)
+            {
+                dead.insert(NodeId(*left_out as u64));
+                declare_dead(world, *left_out);
+            }
+            if world.rng.random_bool(0.25) && !world.profile.home_moves {
+                let throttle = [Some(0), Some(2_000), None].choose(&mut world.rng).copied();
+                set_throttle(world, asked, throttle.flatten());
+            }
+            let apply = ApplyLayout {
+                version: current.version() + 1,
+                nodes,
+                dead,
+                accept_loss: false,
+                override_buckets: false,
+                level: None,
+                alterations,
+            };
+            world.count(what);
+            world.send_own_request(0, asked, Request::Apply(Box::new(apply)));
+        }
+        self.schedule_next(world);
+    }
+}

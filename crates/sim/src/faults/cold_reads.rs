@@ -1,0 +1,158 @@
+//! Slow disks: rows are cold until they are prefetched, and prefetch finishes late and out of
+//! order. No input may read more than a few cold rows, because a real node would wait for each of
+//! them.
+
+use quorate_node::Input;
+use quorate_protocol::Message;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha12Rng;
+
+use crate::fault_model::FAULT_US_MAX;
+use crate::profile::Profile;
+use crate::world::World;
+use crate::world::actors::{Fault, Observation};
+use crate::world::events::Event;
+
+/// The most cold reads for one input. Some rows cannot be named beforehand.
+const COLD_READS_MAX: u64 = 8;
+
+/// When a node continues its work, it may read a row again without prefetching it, if it has read
+/// the row within this time. In microseconds.
+const RECENT_US: u64 = 10_000_000;
+
+/// The slow disks of a seed.
+pub(crate) struct ColdReads {
+    /// They have their own random numbers, so that seeds without slow disks do not change.
+    rng: ChaCha12Rng,
+    /// The longest time that prefetch takes, in microseconds, unless the disk hangs.
+    read_us_max: u64,
+    /// The chance that a node's cache is emptied before an input.
+    eviction: f64,
+    /// The chance that the disk begins to hang at a read.
+    hang: f64,
+    /// The only node whose disk may hang. `None` if all may.
+    hanging_node: Option<usize>,
+    /// The disk's cold reads and its last pending ticket before the current input.
+    reads_before: u64,
+    last_ticket: Option<u64>,
+    /// When the caches were last aged.
+    aged_at: u64,
+    /// The most cold reads for one input, with the node and the time.
+    most: (u64, usize, u64),
+}
+
+impl ColdReads {
+    /// Three seeds in ten have slow disks. If there are no other faults, only one disk may hang.
+    pub(crate) fn draw(seed: u64, profile: &Profile, has_no_faults: bool) -> Option<Self> {
+        let mut rng = ChaCha12Rng::seed_from_u64(seed);
+        rng.set_stream(9);
+        rng.random_bool(0.3).then(|| ColdReads {
+            read_us_max: [200, 2_000, 20_000][rng.random_range(0..3)],
+            eviction: [0.02, 0.2][rng.random_range(0..2)],
+            hang: if profile.faults {
+                [0.0, 0.0005][rng.random_range(0..2)]
+            } else {
+                0.0
+            },
+            hanging_node: has_no_faults.then(|| rng.random_range(0..profile.nodes.0)),
+            reads_before: 0,
+            last_ticket: None,
+            aged_at: 0,
+            most: (0, 0, 0),
+            rng,
+        })
+    }
+
+    /// Whether a scrub of all vnodes may take more than two seconds.
+    pub(crate) fn slows_down_scrubs(&self) -> bool {
+        self.read_us_max > 10_000
+    }
+
+    /// The longest time for which a request is parked, in microseconds.
+    pub(crate) fn wait_us_max(&self) -> u64 {
+        self.read_us_max + if self.hang > 0.0 { FAULT_US_MAX } else { 0 }
+    }
+
+    /// Prepares a node's disk for an input.
+    fn begin_cold_reads(&mut self, world: &mut World, i: usize, input: &Input) {
+        let disk = &world.cluster.hosts[i].disk;
+        disk.make_slow();
+        // New work must prefetch all its rows. It begins with a request, or with a timer.
+        let is_new_work = matches!(
+            input,
+            Input::Request(..)
+                | Input::Message(_, Message::Request(..) | Message::Replica(..))
+                | Input::HostStats(_)
+                | Input::Wake
+        );
+        // With any input, a timer may continue a request that is under way.
+        let has_requests = world.cluster.hosts[i]
+            .node
+            .as_ref()
+            .is_some_and(|node| node.in_flight() > 0);
+        // Other work may have read the rows of a waiting step, which makes them evictable.
+        let resumes = matches!(input, Input::Wake)
+            && world.cluster.hosts[i]
+                .node
+                .as_ref()
+                .is_some_and(|node| node.inspect().has_prefetched_tombstones());
+        disk.allow_rereads(!is_new_work || has_requests || resumes);
+        if world.now >= self.aged_at + RECENT_US {
+            self.aged_at = world.now;
+            world.cluster.hosts.iter().for_each(|host| host.disk.age());
+        }
+        if self.rng.random_bool(self.eviction) {
+            disk.evict();
+        }
+        self.reads_before = disk.cold_reads();
+        self.last_ticket = disk.pending_tickets().last().copied();
+    }
+
+    /// Counts the cold reads of an input, and schedules the completion of its new tickets.
+    fn end_cold_reads(&mut self, world: &mut World, node: usize) {
+        let (host, now) = (&world.cluster.hosts[node], world.now);
+        self.most = self
+            .most
+            .max((host.disk.cold_reads() - self.reads_before, node, now));
+        let (epoch, mut hangs_until) = (host.epoch, host.reads_hang_until);
+        let may_hang = !world.healing && self.hanging_node.is_none_or(|only| only == node);
+        for ticket in host.disk.pending_tickets() {
+            if Some(ticket) <= self.last_ticket {
+                continue;
+            }
+            if may_hang && hangs_until <= now && self.rng.random_bool(self.hang) {
+                hangs_until = now + self.rng.random_range(0..FAULT_US_MAX);
+                world.count("hanging disk");
+            }
+            let read_us = self.rng.random_range(0..self.read_us_max);
+            let event = Event::Prefetched {
+                node,
+                epoch,
+                ticket,
+            };
+            world.schedule(hangs_until.saturating_sub(now) + read_us, event);
+        }
+        world.cluster.hosts[node].reads_hang_until = hangs_until;
+    }
+
+    /// Checks that no input has read many rows without prefetching them.
+    fn check_cold_reads(&self, world: &mut World) {
+        let (count, node, at) = self.most;
+        if count > COLD_READS_MAX {
+            world.violations.push(format!(
+                "node {node} read {count} cold rows for one input at {at}"
+            ));
+        }
+    }
+}
+
+impl Fault for ColdReads {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::BeforeInput(node, input) => self.begin_cold_reads(world, node, input),
+            Observation::AfterInput(node) => self.end_cold_reads(world, node),
+            Observation::Finished => self.check_cold_reads(world),
+            _ => {}
+        }
+    }
+}

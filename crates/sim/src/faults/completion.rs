@@ -1,0 +1,121 @@
+//! Completes the layout changes that are in progress when the fault phase ends.
+
+use quorate_ring::{Layout, NodeId, Partition};
+
+use super::disaster::force_layouts;
+use super::set_throttle;
+use crate::world::actors::Fault;
+use crate::world::{CONNECTION_CHECK_US, World};
+
+/// Maximum time after healing until a layout change that is under way is complete.
+const CHANGE_US: u64 = 90_000_000;
+/// The bootstrap throttle during this time, in bytes per second.
+const FINISHING_THROTTLE: u64 = 1 << 20;
+
+pub(crate) struct LayoutCompletion {
+    /// Whether the nodes that gain no partition have full disks meanwhile.
+    has_full_disks: bool,
+}
+
+impl LayoutCompletion {
+    pub(crate) fn new(has_full_disks: bool) -> Self {
+        LayoutCompletion { has_full_disks }
+    }
+}
+
+impl Fault for LayoutCompletion {
+    fn heal(&mut self, world: &mut World) {
+        finish_change(world, self.has_full_disks);
+    }
+}
+
+/// Finishes all layout changes in the healed cluster, until all nodes use the same layout. With
+/// `has_full_disks`, only the nodes that gain partitions have room until then.
+pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
+    // Operators may have set the throttle a moment ago. Wait until those requests have arrived,
+    // so that they do not overwrite the setting below.
+    world.run_for(CONNECTION_CHECK_US);
+    // With the slowest throttle that a seed can have, the changes would not be complete in
+    // time.
+    for node in 0..world.cluster.hosts.len() {
+        set_throttle(world, node, Some(FINISHING_THROTTLE));
+    }
+    let until = world.now + world.allow_for_slow_links(CHANGE_US);
+    if world.fault_log.disaster.is_some() {
+        force_layouts(world, until);
+    }
+    while world.now < until && !world.cluster.no_change_is_left() {
+        if has_full_disks {
+            fill_disks_of_sources(world);
+        }
+        world.run_for(CONNECTION_CHECK_US);
+    }
+    if !world.cluster.no_change_is_left() {
+        let nodes = world
+            .cluster
+            .hosts
+            .iter_mut()
+            .filter_map(|host| Some((host.node.as_mut()?, host.full)));
+        let states: Vec<String> = nodes
+            .map(|(node, is_full)| {
+                let (left, is_verified) = (
+                    node.inspect().maintenance_left(),
+                    node.inspect().is_verified(),
+                );
+                let known = node.layouts();
+                let changes = known.changes.iter();
+                let changes =
+                    changes.map(|c| (c.chosen.layout.version(), &c.bootstrapped, &c.handed_over));
+                format!(
+                    "{} and {:?}; full: {is_full}; verified: {is_verified}; {left}",
+                    known.current.version(),
+                    changes.collect::<Vec<_>>()
+                )
+            })
+            .collect();
+        world
+            .violations
+            .push(format!("a layout change does not finish: {states:?}"));
+    }
+    for i in 0..world.cluster.hosts.len() {
+        if world.cluster.hosts[i].full {
+            world.fill_disk(i, false);
+        }
+    }
+    if let Some(latest) = world.cluster.layouts().pop() {
+        world.cluster.settled_layout = latest;
+    }
+}
+
+/// Makes exactly those disks nearly full whose nodes gain no partition in the layout change.
+fn fill_disks_of_sources(world: &mut World) {
+    let layouts = world.cluster.layouts();
+    let (latest, older) = layouts.split_last().expect("there is a layout");
+    let sets = world.cluster.replica_sets();
+    // A recovery waits for full replicas (`docs/operating/failures.md`), and a handover waits
+    // for the recovery. The other profiles keep the disks full because of their pinned seeds.
+    let mut damaged = world
+        .fault_log
+        .lost_disks
+        .iter()
+        .flat_map(|i| &world.cluster.hosts[*i].node);
+    let needs_room =
+        world.profile.mixed && damaged.any(|node| node.inspect().incomplete_vnodes() > 0);
+    for i in 0..world.cluster.hosts.len() {
+        let holds = |layout: &Layout, p, set| {
+            layout
+                .primaries(Partition(p), set)
+                .contains(&NodeId(i as u64))
+        };
+        let gains =
+            |p, set| holds(latest, p, set) && !older.iter().all(|layout| holds(layout, p, set));
+        let is_full = !needs_room
+            && !sets
+                .iter()
+                .any(|set| (0..latest.partitions()).any(|p| gains(p, set)));
+        if is_full != world.cluster.hosts[i].full {
+            world.count("change with full disks");
+            world.fill_disk(i, is_full);
+        }
+    }
+}

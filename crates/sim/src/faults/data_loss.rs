@@ -1,0 +1,262 @@
+//! Destroys acknowledged data: wipes and rolls back disks, and corrupts or deletes rows.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_storage::Family;
+use quorate_storage::memory::MemoryDisk;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use crate::fault_model::{FAULT_US_MAX, FaultKind};
+use crate::losses::Loss;
+use crate::world::World;
+use crate::world::events::Event;
+
+/// Minimum age of the copy that replaces a node's directory, in microseconds.
+const COPY_US_MIN: u64 = 300_000;
+
+/// Replaces disks by empty ones or by earlier copies.
+#[derive(Default)]
+pub(crate) struct DiskReplacer {
+    /// An earlier copy of each node's disk, and when it was taken.
+    copies: BTreeMap<usize, (u64, MemoryDisk)>,
+}
+
+impl DiskReplacer {
+    /// Replaces a node's disk by an empty one, so that the node also loses its bucket table.
+    /// Returns whether the disk was replaced. Only the profiles `lifecycle` and `mixed` wipe disks
+    /// in clusters whose layout changes.
+    pub(super) fn empty_disk(&mut self, world: &mut World, victim: usize) -> bool {
+        let is_fixed = !world.profile.changes && world.profile.focus.is_none();
+        let is_allowed = is_fixed || world.profile.mixed;
+        if !is_allowed || world.cluster.running_epoch(victim).is_none() || !may_lose(world, victim)
+        {
+            return false;
+        }
+        let first = world.cluster.first_layout.version();
+        if world
+            .cluster
+            .layouts()
+            .iter()
+            .any(|layout| layout.version() > first)
+        {
+            world.count("empty disk after a change");
+        }
+        world.crash(victim, true);
+        let host = &mut world.cluster.hosts[victim];
+        (host.disk, host.is_replaced) = (MemoryDisk::new(), true);
+        self.copies.remove(&victim);
+        world.fault_log.record_loss(world.now, victim);
+        true
+    }
+
+    /// Replaces a node's directory by an earlier copy, if there is one and the other nodes would
+    /// notice. Without a copy, copies all directories for later. Returns whether the directory was
+    /// replaced.
+    ///
+    /// The monitored peers must remember a later state of the node. All nodes must, if a layout has
+    /// retired since the copy. Otherwise the nodes might not detect the older copy, and an operator
+    /// would have to report it.
+    pub(super) fn roll_back(&mut self, world: &mut World, victim: usize) -> bool {
+        if world.cluster.running_epoch(victim).is_none() || world.actors.has_drops() {
+            return false;
+        }
+        let Some((at, copy)) = self.copies.remove(&victim) else {
+            for (i, host) in world.cluster.hosts.iter().enumerate() {
+                self.copies
+                    .entry(i)
+                    .or_insert_with(|| (world.now, host.disk.copy()));
+            }
+            return false;
+        };
+        let old = world.cluster.peek(victim, &copy);
+        let host = &world.cluster.hosts[victim];
+        let has_retired = host
+            .node
+            .as_ref()
+            .is_some_and(|node| node.layouts().current != old.layouts().current);
+        let (needs_all, old) = (
+            has_retired || old.layouts().node(NodeId(victim as u64)).is_none(),
+            old.inspect().commits(),
+        );
+        let mut others = Vec::from_iter(0..world.cluster.hosts.len());
+        others.retain(|i| *i != victim && (needs_all || host.monitors(*i)));
+        let known = !others.is_empty()
+            && others.iter().all(|i| {
+                let disk = world.cluster.hosts[*i].disk.copy();
+                world
+                    .cluster
+                    .peek(*i, &disk)
+                    .inspect()
+                    .commits_known_of(NodeId(victim as u64))
+                    > old
+            });
+        if world.now < at + COPY_US_MIN || !known || !may_lose(world, victim) {
+            self.copies.insert(victim, (at, copy));
+            return false;
+        }
+        world.crash(victim, true);
+        world.cluster.hosts[victim].disk = copy;
+        world.cluster.hosts[victim].is_replaced = true;
+        world.fault_log.record_loss(world.now, victim);
+        let delay = world.rng.random_range(10_000..FAULT_US_MAX);
+        world.schedule(delay, Event::Start(victim));
+        true
+    }
+}
+
+/// Damages records and hints, but never both for the same key.
+#[derive(Default)]
+pub(crate) struct Corruptor {
+    /// The rows of the hints that were corrupted.
+    corrupt_hints: Vec<Bytes>,
+}
+
+impl Corruptor {
+    /// Sometimes corrupts a hint, until the faults end. The node must hand over all others, and
+    /// must keep this one. Returns whether it did. It spares the keys that have lost a record,
+    /// because that record and the hint may be the only two copies of a write.
+    pub(super) fn corrupt_hint(&mut self, world: &mut World, victim: usize) -> bool {
+        let disk = &world.cluster.hosts[victim].disk;
+        let mut hints = disk.keys(Family::Hints);
+        for key in world
+            .fault_log
+            .losses
+            .iter()
+            .filter_map(|loss| loss.key.as_ref())
+        {
+            hints.retain(|hint| !hint.ends_with(key.as_bytes()));
+        }
+        let hint = hints.choose(&mut world.rng);
+        let hint =
+            hint.filter(|row| world.rng.random_bool(0.5) && disk.corrupt(Family::Hints, row));
+        self.corrupt_hints.extend(hint.cloned());
+        hint.is_some()
+    }
+
+    /// Deletes or corrupts a record on a node's disk. Each key is affected at most once in a run.
+    /// Returns whether there was such a record.
+    pub(super) fn corrupt_or_lose_record(
+        &mut self,
+        world: &mut World,
+        victim: usize,
+        fault: FaultKind,
+    ) -> bool {
+        let disk = world.cluster.hosts[victim].disk.clone();
+        let is_affected = |key: &str| {
+            let (mut losses, mut hints) =
+                (world.fault_log.losses.iter(), self.corrupt_hints.iter());
+            losses.any(|loss| loss.key.as_deref() == Some(key))
+                || hints.any(|hint| hint.ends_with(key.as_bytes()))
+        };
+        let records = disk.keys(Family::Records).into_iter();
+        let records = records.filter_map(|at| {
+            let key = String::from_utf8(at.get(18..)?.to_vec()).ok()?;
+            Some((at, key)).filter(|(_, key)| !is_affected(key))
+        });
+        let records: Vec<(Bytes, String)> = records.collect();
+        let Some((at, key)) = records.choose(&mut world.rng).cloned() else {
+            return false;
+        };
+        // Sometimes hit the key's row in the tombstone index instead.
+        let mut index = disk.keys(Family::Tombstones).into_iter();
+        let index_row = index.find(|row| row.ends_with(&at[2..]));
+        if let Some(row) = index_row.filter(|_| world.rng.random_bool(0.2)) {
+            match fault {
+                FaultKind::Corruption => disk.corrupt(Family::Tombstones, &row),
+                _ => disk.lose(Family::Tombstones, &row),
+            };
+        } else if fault == FaultKind::Corruption {
+            disk.corrupt(Family::Records, &at);
+        } else {
+            disk.lose(Family::Records, &at);
+            // Sometimes delete the record's entry in the Merkle tree too.
+            let mut entries = disk.keys(Family::Trees).into_iter();
+            let entry = entries.find(|row| row.ends_with(&at[2..]));
+            if let Some(entry) = entry.filter(|_| world.rng.random_bool(0.5)) {
+                disk.lose(Family::Trees, &entry);
+            }
+        }
+        let at = world.now;
+        world.fault_log.losses.push(Loss { at, key: Some(key) });
+        true
+    }
+}
+
+/// Whether a node may lose data now. All other nodes must be running and complete, and one
+/// replica of each key must never lose anything. The reason is the removal of values. After the
+/// tombstone of a removal was garbage-collected, only a replica that saw both the value and its
+/// removal knows that the value was removed.
+pub(crate) fn may_lose(world: &mut World, victim: usize) -> bool {
+    let lost = world
+        .fault_log
+        .lost_disks
+        .iter()
+        .filter(|i| **i != victim)
+        .count()
+        + 1;
+    // A linearizable bucket needs a majority that has lost nothing.
+    if lost >= world.cluster.n || (world.profile.linearizable && 2 * lost >= world.cluster.n) {
+        return false;
+    }
+    let mut hosts = world.cluster.hosts.iter_mut().enumerate();
+    hosts.all(|(i, host)| match &mut host.node {
+        Some(node) => {
+            i == victim || (node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0)
+        }
+        None => i == victim,
+    })
+}
+
+/// Corrupts an entry of a Merkle tree. This loses no data. Returns whether there was an entry.
+pub(crate) fn corrupt_entry(world: &mut World, victim: usize) -> bool {
+    let disk = &world.cluster.hosts[victim].disk;
+    let entries = disk.keys(Family::Trees);
+    let entry = entries.choose(&mut world.rng);
+    entry.is_some_and(|entry| disk.corrupt(Family::Trees, entry))
+}
+
+/// Deletes an entry of a Merkle tree, but not its record. Returns whether there was an entry.
+pub(crate) fn lose_entry(world: &mut World, victim: usize) -> bool {
+    let disk = &world.cluster.hosts[victim].disk;
+    let entries = disk.keys(Family::Trees);
+    let entry = entries.choose(&mut world.rng);
+    entry.is_some_and(|entry| disk.lose(Family::Trees, entry))
+}
+
+/// Corrupts a row of a vnode's clock, or an acceptor row. This loses no value, but the node
+/// forgets its votes, or the removals whose tombstones were garbage-collected. The node is also
+/// stopped, because it reads these rows only when it starts.
+pub(crate) fn corrupt_startup_row(
+    world: &mut World,
+    victim: usize,
+    family: Family,
+    prefix: &[u8],
+) -> bool {
+    world.cluster.running_epoch(victim).is_some()
+        && may_lose(world, victim)
+        && crash_and_corrupt(world, victim, family, prefix)
+}
+
+/// Stops a node and corrupts one of its rows with this prefix. Returns whether it had one.
+pub(crate) fn crash_and_corrupt(
+    world: &mut World,
+    victim: usize,
+    family: Family,
+    prefix: &[u8],
+) -> bool {
+    let mut rows = world.cluster.hosts[victim].disk.keys(family);
+    rows.retain(|row| row.starts_with(prefix));
+    let Some(row) = rows.choose(&mut world.rng) else {
+        return false;
+    };
+    // Under `durability = "os"`, keep the unsynced data, because only other faults may lose
+    // it.
+    world.crash(victim, !world.faults.os_durability);
+    world.fault_log.lost_disks.insert(victim);
+    // If the crash has kept a commit that removed the row, there is nothing to corrupt.
+    world.cluster.hosts[victim].disk.corrupt(family, row);
+    true
+}

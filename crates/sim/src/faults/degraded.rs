@@ -1,0 +1,95 @@
+//! A gray failure: one node gets hanging syncs, a full disk, a slow link or a fast clock.
+
+use Degradation::{FastClock, FullDisk, HangingSyncs, SlowLink};
+use quorate_ring::{Layout, NodeSpec};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha12Rng;
+
+use super::SCRIPT_START_US;
+use crate::world::World;
+use crate::world::actors::{Cue, Fault, Need, Observation};
+
+/// Nodes tolerate a clock that is this far ahead.
+const CLOCK_ERROR_MS: i64 = 1_200_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Degradation {
+    HangingSyncs,
+    FullDisk,
+    SlowLink,
+    FastClock,
+}
+
+pub(crate) struct DegradedNode {
+    fault: Degradation,
+    victim: usize,
+    region_delay_us: u64,
+}
+
+impl DegradedNode {
+    pub(crate) fn draw(seed: u64, layout: &Layout, rng: &mut ChaCha12Rng) -> Self {
+        // Most victims are in the first region, which has the owners.
+        let home = layout.regions().next();
+        let weight = |node: &NodeSpec| if Some(&*node.region) == home { 8 } else { 1 };
+        let victim = layout.nodes().choose_weighted(rng, weight);
+        DegradedNode {
+            victim: victim.expect("a layout has nodes").id.0 as usize,
+            fault: [HangingSyncs, FullDisk, SlowLink, FastClock][(seed / 4 % 4) as usize],
+            region_delay_us: [5_000, 60_000][rng.random_range(0..2)],
+        }
+    }
+
+    pub(crate) fn victim(&self) -> usize {
+        self.victim
+    }
+
+    fn inject(&self, world: &mut World) {
+        let name = match self.fault {
+            Degradation::HangingSyncs => {
+                world.faults.hanging_disk = Some(self.victim);
+                "hanging syncs"
+            }
+            Degradation::FullDisk => {
+                world.fill_disk(self.victim, true);
+                "full disk"
+            }
+            Degradation::SlowLink => {
+                world.faults.slow_node = Some(self.victim);
+                "slow node"
+            }
+            Degradation::FastClock => {
+                world.set_jump(self.victim, CLOCK_ERROR_MS);
+                "fast clock"
+            }
+        };
+        world.count(name);
+    }
+}
+
+impl Fault for DegradedNode {
+    fn prepare(&mut self, world: &mut World) {
+        world.faults.region_delay_us = self.region_delay_us;
+        world.scope.is_calm = false;
+    }
+
+    fn start(&mut self, world: &mut World) {
+        if !world.actors.needs(Need::FaultCues) {
+            world.set_timer::<Self>(SCRIPT_START_US);
+        }
+    }
+
+    fn on_timer(&mut self, world: &mut World) {
+        if !world.healing {
+            self.inject(world);
+        }
+    }
+
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Cue(Cue::Inject { .. }) => self.inject(world),
+            Observation::Cue(Cue::Revert) => world.set_jump(self.victim, 0),
+            _ => {}
+        }
+    }
+}

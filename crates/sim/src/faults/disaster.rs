@@ -1,0 +1,136 @@
+//! Disaster recovery: several nodes fail permanently, often so many that no majority is left. An
+//! operator then forces a layout without them.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{ApplyLayout, Request};
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use crate::clients::BUCKET;
+use crate::losses::Loss;
+use crate::topology::node_spec;
+use crate::world::World;
+use crate::world::actors::Observation;
+use crate::world::fault_log::Disaster;
+
+/// How often an operator tries to force a layout without the lost nodes, in microseconds.
+pub(crate) const FORCE_EVERY_US: u64 = 1_000_000;
+
+/// Removes at least two members of the layouts permanently, with their disks, but never all of
+/// them. Nodes that were declared dead do not count as members, even if they still run, because
+/// they cannot continue without the others. Returns whether any node was removed.
+pub(crate) fn lose_nodes(world: &mut World) -> bool {
+    let layouts = world.cluster.layouts();
+    let nodes = || {
+        world
+            .cluster
+            .hosts
+            .iter()
+            .filter_map(|host| host.node.as_ref())
+    };
+    let is_dead = |id: NodeId| nodes().any(|node| node.layouts().is_dead(id));
+    let members = layouts.iter().flat_map(Layout::nodes).map(|spec| spec.id);
+    let members: BTreeSet<usize> = members
+        .filter(|id| !is_dead(*id))
+        .map(|id| id.0 as usize)
+        .collect();
+    if members.is_empty() {
+        return false;
+    }
+    let most = (members.len() - 1).min(world.cluster.hosts.len() - 3);
+    let all_run = world.cluster.hosts.iter().all(|host| host.node.is_some());
+    if !all_run || !world.cluster.gone.is_empty() || most < 2 {
+        return false;
+    }
+    let many = world.rng.random_range(2..=most);
+    let members: Vec<usize> = members.into_iter().collect();
+    let gone = members.choose_multiple(&mut world.rng, many);
+    let gone: BTreeSet<usize> = gone.copied().collect();
+    let left: Vec<usize> = (0..world.cluster.hosts.len())
+        .filter(|i| !gone.contains(i))
+        .collect();
+    if world.cluster.machines_of(&left) < usize::from(world.profile.copies) {
+        return false;
+    }
+    // One member of the latest layout must remain, because a node that is leaving cannot
+    // continue without the others.
+    let latest = layouts.iter().max_by_key(|layout| layout.version());
+    let is_gone = |spec: &NodeSpec| gone.contains(&(spec.id.0 as usize));
+    if latest.is_none_or(|layout| layout.nodes().iter().all(is_gone)) {
+        return false;
+    }
+    // The data of nodes that were declared dead is lost as well.
+    let dead =
+        Vec::from_iter((0..world.cluster.hosts.len()).filter(|i| is_dead(NodeId(*i as u64))));
+    destroy_nodes(world, gone, &dead);
+    true
+}
+
+/// Stops the nodes in `gone` permanently. Those in `without_data` have lost their data before.
+pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_data: &[usize]) {
+    let layouts = world.cluster.layouts();
+    let lost = |replica: &&usize| gone.contains(replica) || without_data.contains(replica);
+    let keys = world.actors.keys_in(BUCKET).into_iter().filter(|key| {
+        let partition = world
+            .cluster
+            .settled_layout
+            .partition_of(BUCKET, key.as_bytes());
+        layouts.iter().any(|layout| {
+            let replicas = world.cluster.replicas_in(layout, partition);
+            replicas.iter().filter(lost).count() > replicas.len() / 2
+        })
+    });
+    let (at, keys) = (world.now, keys.collect());
+    world.fault_log.disaster = Some(Disaster::new(at, keys));
+    world.fault_log.losses.push(Loss { at, key: None });
+    for node in &gone {
+        world.crash(*node, !world.faults.os_durability);
+    }
+    world.cluster.gone.extend(gone);
+    world.publish(Observation::NodesDestroyed);
+    world.count("permanently lost");
+}
+
+/// An operator asks a random remaining node to force a layout without the lost nodes.
+pub(crate) fn force_layout(world: &mut World) {
+    let left: Vec<usize> = (0..world.cluster.hosts.len())
+        .filter(|i| !world.cluster.gone.contains(i))
+        .collect();
+    let asked = *left.choose(&mut world.rng).expect("some nodes are left");
+    let Some(node) = &world.cluster.hosts[asked].node else {
+        return;
+    };
+    let known = node.layouts();
+    let gone = world.cluster.gone.iter().map(|i| NodeId(*i as u64));
+    let dead: BTreeSet<NodeId> = gone.filter(|n| known.node(*n).is_some()).collect();
+    if dead.iter().all(|n| known.is_dead(*n)) {
+        return;
+    }
+    // A node that was declared dead before is left out, even if it still runs. It may join
+    // again after this change.
+    let left = left
+        .into_iter()
+        .filter(|i| !known.is_dead(NodeId(*i as u64)));
+    let (regions, machines) = (world.profile.regions, world.cluster.machines);
+    let apply = ApplyLayout {
+        version: known.newest().version() + 1,
+        nodes: left.map(|i| node_spec(i, 1, regions, machines)).collect(),
+        dead,
+        accept_loss: true,
+        override_buckets: false,
+        level: None,
+        alterations: Vec::new(),
+    };
+    world.count("forced");
+    world.send_own_request(0, asked, Request::Apply(Box::new(apply)));
+}
+
+/// Forces layouts until no node uses a layout with lost members.
+pub(crate) fn force_layouts(world: &mut World, until: u64) {
+    while world.now < until && world.cluster.has_lost_members() {
+        force_layout(world);
+        world.run_for(FORCE_EVERY_US);
+    }
+}

@@ -1,0 +1,366 @@
+//! The operator of the profile `lifecycle`. A cluster is founded with one to three nodes, and then
+//! gets a history: it grows, shrinks, replaces nodes and loses disks, while clients work.
+//!
+//! Every node starts from layout 1, as from the files of `quorate init` and `quorate admit`. The
+//! operator follows the documented procedures, so the checks of all workloads apply. In addition:
+//!
+//! - After the faults, the operator's last change is chosen and completes.
+//! - Before the faults, no planned change stops a linearizable bucket.
+//! - If a seed ends with the permanent loss of several nodes, a forced change restores service.
+
+mod disks;
+mod plans;
+
+use quorate_protocol::{Answer, ApplyLayout, Refusal, Request};
+use quorate_ring::{Layout, NodeId};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha12Rng;
+
+use self::disks::{Disks, Mode};
+use self::plans::Planner;
+use super::disaster::{FORCE_EVERY_US, force_layout};
+use super::random::schedule_fault;
+use super::set_throttle;
+use crate::clients::TIMEOUT_MS_MAX;
+use crate::fault_model::{FaultKind, FaultModel};
+use crate::profile::Profile;
+use crate::random::stream;
+use crate::requests::{patience_us, within};
+use crate::world::World;
+use crate::world::actors::{Fault, Need, Observation};
+use crate::world::host::Host;
+use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+
+/// The lowest caller id of the operator's requests, unless a workload uses this range.
+const CALLERS: u64 = 9 << CALLER_BITS;
+/// The number of nodes that a cluster can ever have. No id is used twice.
+const NODES_MAX: usize = 15;
+/// The latest start of the faults, in microseconds after the operator's start.
+const CALM_US_MAX: u64 = 30_000_000;
+/// How long after a recovery the cluster must be available again, in microseconds.
+const CALM_AFTER_US: u64 = 3_000_000;
+/// How often the operator looks at the cluster, in microseconds.
+const POLL_US: u64 = 100_000;
+/// The longest pause between two layout changes, in microseconds.
+const CHANGE_GAP_US_MAX: u64 = 700_000;
+/// How long the operator pauses a layout change, in microseconds. An outage shows by then.
+const PAUSE_US: u64 = 5_000_000;
+/// The earliest time of a disaster, in microseconds after the operator's start.
+const DISASTER_US_MIN: u64 = 20_000_000;
+
+/// Draws the number of founders. All other nodes are spares.
+pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    let founders = stream(seed, 71).random_range(profile.nodes.0..=profile.nodes.1);
+    Profile {
+        nodes: (founders, founders),
+        spares: NODES_MAX - founders,
+        ..profile.clone()
+    }
+}
+
+/// The id of the node at this position of layout 1. In `lifecycle`, most clusters are founded in
+/// one region.
+pub(crate) fn founder_id(seed: u64, profile: &Profile, position: usize) -> usize {
+    if profile.lifecycle && !seed.is_multiple_of(7) {
+        position * profile.regions
+    } else {
+        position
+    }
+}
+
+fn members_of(layout: &Layout) -> Vec<usize> {
+    let nodes = layout.nodes().iter();
+    nodes.map(|node| node.id.0 as usize).collect()
+}
+
+/// A change that the operator repeats until a layout of its version is chosen.
+struct PendingChange {
+    apply: ApplyLayout,
+    send_at: u64,
+    /// The caller id of the latest attempt.
+    caller: Option<u64>,
+    last_answer: Option<Answer>,
+}
+
+/// The operator.
+pub(crate) struct LifecycleOperator {
+    rng: ChaCha12Rng,
+    planner: Planner,
+    disks: Disks,
+    /// The latest layout that any node has used.
+    newest: Layout,
+    pending: Option<PendingChange>,
+    /// The latest version for which a proposal was sent and then given up. It may still be chosen.
+    abandoned_version: u64,
+    next_caller: u64,
+    /// The faults of the seed, until they begin.
+    faults: Option<FaultModel>,
+    /// When the operator began. `None` while it waits for the first buckets.
+    began_at: Option<u64>,
+    /// How long the operator works before the faults begin, in microseconds.
+    calm_us: u64,
+    has_disaster: bool,
+    change_at: u64,
+    resume_at: u64,
+}
+
+impl LifecycleOperator {
+    pub(crate) fn new(seed: u64, first: &Layout) -> Self {
+        let mut rng = stream(seed, 72);
+        LifecycleOperator {
+            planner: Planner::new(seed, first),
+            disks: Disks::new(seed),
+            newest: first.clone(),
+            pending: None,
+            abandoned_version: 0,
+            next_caller: CALLERS,
+            faults: None,
+            began_at: None,
+            calm_us: rng.random_range(0..CALM_US_MAX),
+            has_disaster: seed % 8 == 5,
+            change_at: 0,
+            resume_at: 0,
+            rng,
+        }
+    }
+
+    fn note_newest_layout(&mut self, world: &mut World) {
+        let layouts = world.cluster.running().map(|node| node.layouts().newest());
+        let newest = layouts.max_by_key(|layout| layout.version());
+        match newest {
+            Some(newest) if newest.version() > self.newest.version() => {
+                self.newest = newest.clone();
+                self.planner.note_chosen(&self.newest);
+            }
+            // The only node that had learned a chosen layout has lost its disk. Paxos must choose
+            // the same layout again, whatever the operator proposes.
+            Some(newest)
+                if newest.version() < self.newest.version()
+                    && world.cluster.all_installed_run() =>
+            {
+                self.newest = newest.clone();
+                self.propose(world.now, plans::reweight(newest, members_of(newest)[0]));
+                world.count("chosen layout forgotten");
+            }
+            _ => {}
+        }
+        let version = self.newest.version();
+        self.pending
+            .take_if(|pending| pending.apply.version <= version);
+    }
+
+    fn propose(&mut self, send_at: u64, apply: ApplyLayout) {
+        self.pending = Some(PendingChange {
+            apply,
+            send_at,
+            caller: None,
+            last_answer: None,
+        });
+    }
+
+    fn send_pending(&mut self, world: &mut World) {
+        let Some(pending) = self.pending.as_mut().filter(|p| p.send_at <= world.now) else {
+            return;
+        };
+        let mut members = members_of(&self.newest);
+        members.retain(|i| world.cluster.running_epoch(*i).is_some());
+        if let Some(asked) = members.choose(&mut self.rng) {
+            self.next_caller += 1;
+            pending.caller = Some(self.next_caller);
+            pending.send_at = world.now + patience_us(TIMEOUT_MS_MAX);
+            let request = Request::Apply(Box::new(pending.apply.clone()));
+            world.ask(*asked, self.next_caller, within(TIMEOUT_MS_MAX), request);
+        }
+    }
+
+    /// Plans the next layout change. Sometimes it overtakes one that is in progress.
+    fn change_layout(&mut self, world: &mut World) {
+        let in_progress = world
+            .cluster
+            .running()
+            .map(|node| node.layouts().changes.len());
+        let in_progress = in_progress.max().unwrap_or(0);
+        if in_progress > 1 || (in_progress == 1 && !self.rng.random_bool(0.01)) {
+            return;
+        }
+        let is_settled =
+            self.abandoned_version <= self.newest.version() && world.cluster.no_change_is_left();
+        if is_settled && self.rng.random_bool(0.1) && self.disks.begin_race(world, &self.newest) {
+            return;
+        }
+        if is_settled
+            && self.rng.random_bool(0.15)
+            && let Some((lost, apply)) = self.planner.replace_dead(world, &self.newest, &self.disks)
+        {
+            self.disks.lose_node(world, lost);
+            return self.propose(world.now, apply);
+        }
+        let Some(apply) = self.planner.draw(world, &self.newest) else {
+            return;
+        };
+        // Such a change needs the votes of nodes that are still bootstrapping.
+        let doubles = apply.nodes.len() >= 2 * self.newest.nodes().len();
+        let send_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
+        if self.rng.random_bool(if doubles { 0.5 } else { 0.1 }) {
+            self.resume_at = send_at + PAUSE_US;
+            set_throttle(world, members_of(&self.newest)[0], Some(0));
+        }
+        self.propose(send_at, apply);
+    }
+
+    fn resume_change(&mut self, world: &mut World) {
+        let is_paused = |host: &Host| {
+            let node = host.node.as_ref();
+            node.is_some_and(|node| node.layouts().throttle.is_paused())
+        };
+        if self.resume_at <= world.now
+            && let Some(node) = world.cluster.hosts.iter().position(is_paused)
+        {
+            self.resume_at = world.now + 5 * POLL_US;
+            set_throttle(world, node, None);
+        }
+    }
+
+    /// Stops the nodes that have left the cluster and delivered their hints.
+    fn stop_removed_nodes(&self, world: &mut World) {
+        for i in world.cluster.installed() {
+            let node = world.cluster.hosts[i].node.as_ref();
+            if self.planner.has_been_member(i)
+                && !world.cluster.is_in_a_live_layout(i)
+                && world.cluster.all_installed_run()
+                && node.is_some_and(|node| node.pending_hints().is_empty())
+            {
+                world.crash(i, false);
+                world.cluster.gone.insert(i);
+                let is_founder = world.cluster.first_layout.node(NodeId(i as u64)).is_some();
+                let name = if is_founder {
+                    "founder removed"
+                } else {
+                    "node removed"
+                };
+                world.count(name);
+            }
+        }
+    }
+
+    fn work(&mut self, world: &mut World, elapsed_us: u64) {
+        if let Some(faults) = self.faults.take_if(|_| elapsed_us >= self.calm_us) {
+            world.faults = faults;
+            schedule_fault(world);
+        }
+        self.stop_removed_nodes(world);
+        self.resume_change(world);
+        self.disks.step(world, &self.newest);
+        let is_corrupt = world.scope.may_corrupt() && !world.fault_log.lost_disks.is_empty();
+        if self.faults.is_none() || self.disks.is_busy() || is_corrupt {
+            world.fault_log.calm_from = world.now + CALM_AFTER_US;
+        }
+        if let Some(version) = self.disks.contested_version() {
+            self.abandoned_version = version;
+        } else if self.has_disaster && elapsed_us >= DISASTER_US_MIN && self.rng.random_bool(0.05) {
+            self.planner.draw_disaster(world, &self.newest, &self.disks);
+        } else if self.pending.is_some() {
+            self.change_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
+        } else if self.change_at <= world.now {
+            self.change_layout(world);
+        }
+    }
+
+    fn on_answer(&mut self, world: &mut World, told: &NodeAnswer) {
+        let Some(pending) = self
+            .pending
+            .as_mut()
+            .filter(|p| p.caller == Some(told.caller))
+        else {
+            return;
+        };
+        // The replica set of an alteration is not found if its bucket was dropped meanwhile.
+        let is_impossible = matches!(
+            told.answer,
+            Answer::Refused(Refusal::Impossible(_) | Refusal::NotFound(_))
+        );
+        pending.send_at = world.now + 2 * POLL_US;
+        pending.last_answer = Some(told.answer.clone());
+        if is_impossible && pending.apply.dead.is_empty() {
+            self.abandoned_version = pending.apply.version;
+            self.pending = None;
+            world.count("change rejected");
+        } else if is_impossible {
+            // A bucket was created since the plan. It has no data yet.
+            pending.apply.accept_loss = true;
+        }
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if let Some(pending) = &self.pending {
+            world.violations.push(format!(
+                "the healed cluster chooses no layout of version {}: {:?}",
+                pending.apply.version, pending.last_answer
+            ));
+        }
+    }
+}
+
+impl Fault for LifecycleOperator {
+    /// Holds back the faults, so that a cluster gets a history even if they allow no change.
+    fn prepare(&mut self, world: &mut World) {
+        self.next_caller = world.actors.unused_callers(CALLERS);
+        let healthy = FaultModel {
+            os_durability: world.faults.os_durability,
+            parked_us_max: world.faults.parked_us_max,
+            region_delay_us: world.faults.region_delay_us,
+            ..FaultModel::none()
+        };
+        self.faults = Some(std::mem::replace(&mut world.faults, healthy));
+        world.set_timer::<Self>(POLL_US);
+    }
+
+    fn on_timer(&mut self, world: &mut World) {
+        if world.fault_log.disaster.is_some() {
+            (self.pending, world.fault_log.calm_from) = (None, u64::MAX);
+            if !world.healing {
+                self.resume_change(world);
+                force_layout(world);
+                world.set_timer::<Self>(FORCE_EVERY_US);
+            }
+            return;
+        }
+        self.note_newest_layout(world);
+        if !world.healing && !world.actors.needs(Need::TimeToCreate) {
+            let began_at = *self.began_at.get_or_insert(world.now);
+            self.work(world, world.now - began_at);
+        }
+        self.send_pending(world);
+        if !world.healing || self.pending.is_some() {
+            world.set_timer::<Self>(POLL_US);
+        }
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToApply && self.pending.is_some()
+    }
+
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Responded(answered, _) => self.on_answer(world, answered),
+            Observation::Finished => self.check(world),
+            _ => {}
+        }
+    }
+}
+
+/// Sets the limits of a seed, and removes the nodes that are not admitted yet.
+pub(crate) fn prepare_lifecycle(world: &mut World, seed: u64) {
+    match Disks::new(seed).mode() {
+        Mode::Corrupted => world.scope.kinds.push(FaultKind::Corruption),
+        Mode::Unsynced => world.faults.os_durability = true,
+        _ => {}
+    }
+    let founders = members_of(&world.cluster.first_layout);
+    world.cluster.gone = (0..NODES_MAX).filter(|i| !founders.contains(i)).collect();
+    // A set may have a single replica.
+    world.cluster.n = 1;
+    // The operator pauses changes instead of throttling them.
+    world.cluster.limits.bootstrap_bytes_per_second = 1 << 30;
+}

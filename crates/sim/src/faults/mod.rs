@@ -1,0 +1,67 @@
+//! Failures and operator actions. Each implements [`Fault`](crate::world::actors::Fault).
+
+pub(crate) mod alterations;
+pub(crate) mod bursts;
+pub(crate) mod changes;
+pub(crate) mod cold_reads;
+pub(crate) mod completion;
+pub(crate) mod cuts;
+mod data_loss;
+pub(crate) mod degraded;
+mod disaster;
+pub(crate) mod lifecycle;
+pub(crate) mod moves;
+pub(crate) mod random;
+pub(crate) mod restarts;
+pub(crate) mod retirements;
+pub(crate) mod updates;
+pub(crate) mod wrong_region;
+
+use quorate_protocol::Request;
+use rand::Rng;
+
+use crate::losses::Loss;
+use crate::world::World;
+use crate::world::host::Host;
+
+/// When a scripted fault begins if no workload cues it. All nodes are connected by then.
+pub(crate) const SCRIPT_START_US: u64 = 2_000_000;
+/// The longest time until all nodes know a layout that was applied.
+const APPLY_US_MAX: u64 = 1_000_000;
+/// How far a clock may jump, in milliseconds: an hour or a year.
+pub(crate) const JUMPS_MS: [i64; 4] = [HOUR_MS, -HOUR_MS, 8_760 * HOUR_MS, -8_760 * HOUR_MS];
+const HOUR_MS: i64 = 3_600_000;
+
+/// Whether all nodes are connected and ready, and the last layout was applied a while ago. The
+/// operator restarts nodes during a change of the layout, but does one thing after the other.
+pub(crate) fn is_operator_free(world: &World) -> bool {
+    let is_ready = |host: &Host| host.node.as_ref().is_some_and(|n| n.ready().is_ok());
+    world.now >= world.fault_log.applied_at + APPLY_US_MAX
+        && world.network.is_whole()
+        && world.cluster.hosts.iter().all(is_ready)
+}
+
+/// Selects the nodes of one region, which is to be cut off from all others.
+pub(crate) fn one_region(world: &mut World) -> Vec<bool> {
+    let regions = world.profile.regions;
+    let cut_off = world.rng.random_range(0..regions);
+    (0..world.cluster.hosts.len())
+        .map(|i| i % regions == cut_off)
+        .collect()
+}
+
+/// Notes that an operator declares a node dead.
+pub(crate) fn declare_dead(world: &mut World, i: usize) {
+    let at = world.now;
+    world.fault_log.losses.push(Loss { at, key: None });
+    world.fault_log.unaware_dead.insert(i);
+    world.count("declared dead");
+}
+
+/// An operator sets the bootstrap throttle. Zero pauses the layout change.
+pub(crate) fn set_throttle(world: &mut World, node: usize, bytes_per_second: Option<u64>) {
+    if bytes_per_second == Some(0) && world.cluster.hosts[node].node.is_some() {
+        world.count("change paused");
+    }
+    world.send_own_request(0, node, Request::SetThrottle(bytes_per_second));
+}

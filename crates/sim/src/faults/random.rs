@@ -1,0 +1,256 @@
+//! Injects the fault kinds of the fault model at random times, into random nodes.
+
+use quorate_node::{Input, LossCause};
+use quorate_ring::{Layout, NodeId};
+use quorate_storage::Family;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use super::data_loss::{
+    Corruptor, DiskReplacer, corrupt_entry, corrupt_startup_row, lose_entry, may_lose,
+};
+use super::{JUMPS_MS, one_region};
+use crate::fault_model::{FAULT_US_MAX, FaultKind, REGION_PAUSE_US_MAX};
+use crate::world::actors::{Fault, Need};
+use crate::world::events::Event;
+use crate::world::{CONNECTION_CHECK_US, World};
+
+#[derive(Default)]
+pub(crate) struct RandomFaults {
+    disks: DiskReplacer,
+    corruptor: Corruptor,
+}
+
+impl Fault for RandomFaults {
+    fn start(&mut self, world: &mut World) {
+        schedule_fault(world);
+    }
+
+    fn on_timer(&mut self, world: &mut World) {
+        if !world.healing {
+            self.inject_fault(world);
+            schedule_fault(world);
+        }
+    }
+}
+
+impl RandomFaults {
+    fn inject_fault(&mut self, world: &mut World) {
+        let Some(&fault) = world.faults.kinds.choose(&mut world.rng) else {
+            return;
+        };
+        let nodes = world.cluster.hosts.len();
+        let mut targets = world.cluster.installed();
+        if let [only] = targets[..] {
+            // A link needs two ends.
+            targets.push((only + 1) % nodes);
+        }
+        let at = world.rng.random_range(0..targets.len());
+        let other = (at + world.rng.random_range(1..targets.len())) % targets.len();
+        let (victim, other) = (targets[at], targets[other]);
+        let while_us = world.rng.random_range(10_000..FAULT_US_MAX);
+        let power = !world.faults.os_durability;
+        let wipes = if world.profile.mixed { 0.7 } else { 0.2 };
+        let name = match fault {
+            FaultKind::Crash => {
+                // One process runs all nodes of a machine.
+                for i in world.cluster.on_machine_of(victim) {
+                    if world.cluster.hosts[i].node.is_some() {
+                        world.crash(i, power);
+                        world.schedule(while_us, Event::Start(i));
+                    }
+                }
+                "crash"
+            }
+            FaultKind::Stop => {
+                world.ask_to_stop(victim, while_us);
+                "stop"
+            }
+            FaultKind::PowerLoss => {
+                for i in 0..nodes {
+                    if world.cluster.hosts[i].node.is_some() {
+                        world.crash(i, power);
+                        let delay = world.rng.random_range(10_000..2_000_000);
+                        world.schedule(delay, Event::Start(i));
+                    }
+                }
+                "power loss"
+            }
+            FaultKind::Pause => {
+                world.pause(victim, while_us);
+                "pause"
+            }
+            FaultKind::RegionPause => {
+                region_pause(world, victim);
+                "region pause"
+            }
+            FaultKind::Partition => {
+                let ignores_regions = world.profile.regions == 1
+                    || (world.profile.lifecycle && world.rng.random_bool(0.7));
+                let side: Vec<bool> = if ignores_regions {
+                    (0..nodes).map(|_| world.rng.random_bool(0.5)).collect()
+                } else {
+                    one_region(world)
+                };
+                world.network.split(&side);
+                world.schedule(while_us, Event::Heal);
+                "partition"
+            }
+            FaultKind::OneWay => {
+                world.network.cut(victim, other);
+                world.schedule(while_us, Event::Heal);
+                "one-way link"
+            }
+            FaultKind::CutLink => {
+                world.network.cut(victim, other);
+                world.network.cut(other, victim);
+                world.schedule(while_us, Event::Heal);
+                "cut link"
+            }
+            FaultKind::FullDisk => {
+                if let Some(epoch) = world
+                    .cluster
+                    .running_epoch(victim)
+                    .filter(|_| !world.cluster.hosts[victim].paused)
+                {
+                    world.fill_disk(victim, true);
+                    world.schedule(
+                        while_us,
+                        Event::DiskHasRoom {
+                            node: victim,
+                            epoch,
+                        },
+                    );
+                }
+                "full disk"
+            }
+            FaultKind::FailingReads => {
+                world.cluster.hosts[victim].reads_fail =
+                    [0.02, 0.2, 1.0][world.rng.random_range(0..3)];
+                world.schedule(while_us, Event::Readable(victim));
+                "failing reads"
+            }
+            FaultKind::ClockJump => {
+                let jumped = world.fault_log.clocks_jumped.first().copied();
+                let victim = jumped
+                    .filter(|_| world.actors.needs(Need::OneWrongClock))
+                    .unwrap_or(victim);
+                let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
+                // If most clocks show the same wrong time, the nodes cannot notice it. They would
+                // delete the data of values that have not expired.
+                let same = world
+                    .cluster
+                    .hosts
+                    .iter()
+                    .filter(|host| host.jump_ms == jump_ms);
+                let has_majority = |layout: &Layout| layout.nodes().len() >= 3;
+                let is_outvoted =
+                    !world.profile.lifecycle || world.cluster.layouts().iter().all(has_majority);
+                if 2 * (same.count() + 1) <= nodes && is_outvoted {
+                    world.set_jump(victim, jump_ms);
+                    // This is usually long enough for every node to notice, and for clients to
+                    // write in the meantime.
+                    world.schedule(while_us * 4, Event::SetClock(victim));
+                }
+                "clock jump"
+            }
+            FaultKind::Rollback
+                if world.rng.random_bool(wipes) && self.disks.empty_disk(world, victim) =>
+            {
+                world.schedule(while_us, Event::Start(victim));
+                "empty disk"
+            }
+            FaultKind::Rollback => {
+                if self.disks.roll_back(world, victim) {
+                    "rollback"
+                } else {
+                    "copy of a disk"
+                }
+            }
+            FaultKind::Corruption if world.profile.linearizable && world.rng.random_bool(0.25) => {
+                if corrupt_startup_row(world, victim, Family::Meta, b"acceptor/") {
+                    world.schedule(while_us, Event::Start(victim));
+                    "corrupt acceptor row"
+                } else {
+                    "nothing to lose"
+                }
+            }
+            FaultKind::Corruption if world.rng.random_bool(0.3) => {
+                if corrupt_entry(world, victim) {
+                    "corrupt entry of a tree"
+                } else {
+                    "nothing to lose"
+                }
+            }
+            FaultKind::RecordLoss if world.rng.random_bool(0.1) => {
+                if lose_entry(world, victim) {
+                    "lost entry of a tree"
+                } else {
+                    "nothing to lose"
+                }
+            }
+            FaultKind::Corruption if world.rng.random_bool(0.3) => {
+                if corrupt_startup_row(world, victim, Family::Vnodes, b"") {
+                    world.schedule(while_us, Event::Start(victim));
+                    "corrupt clock"
+                } else {
+                    "nothing to lose"
+                }
+            }
+            FaultKind::Corruption if self.corruptor.corrupt_hint(world, victim) => "corrupt hint",
+            FaultKind::RecordLoss | FaultKind::Corruption => {
+                if !self.corruptor.corrupt_or_lose_record(world, victim, fault) {
+                    "nothing to lose"
+                } else if fault == FaultKind::Corruption {
+                    "corrupt record"
+                } else {
+                    "lost record"
+                }
+            }
+            FaultKind::LoseUnsyncedData => {
+                if world.cluster.running_epoch(victim).is_some() && may_lose(world, victim) {
+                    world.crash(victim, true);
+                    world.cluster.hosts[victim].loss = Some(LossCause::Unsynced);
+                    world.fault_log.record_loss(world.now, victim);
+                    world.schedule(while_us, Event::Start(victim));
+                }
+                "power loss of one under os"
+            }
+            FaultKind::Reset => {
+                if world.cluster.running_epoch(victim).is_some()
+                    && !world.cluster.hosts[victim].paused
+                    && world.network.reset(victim, other)
+                {
+                    world.input(victim, Input::Down(NodeId(other as u64)));
+                }
+                "reset"
+            }
+        };
+        world.count(name);
+    }
+}
+
+/// Schedules the next random fault, if the current fault model has any.
+pub(crate) fn schedule_fault(world: &mut World) {
+    if world.faults.kinds.is_empty() {
+        return;
+    }
+    let gap = world.rng.random_range(0..world.faults.fault_gap_us * 2);
+    world.set_timer::<RandomFaults>(gap);
+}
+
+/// Pauses most other nodes in this node's region. The previous pause must have ended and all
+/// nodes must be connected, so that pauses never add up to a stall.
+fn region_pause(world: &mut World, spared: usize) {
+    if world.fault_log.spared_by_region_pause(world.now).is_some() || !world.network.is_whole() {
+        return;
+    }
+    let duration_us = world.rng.random_range(10_000..REGION_PAUSE_US_MAX);
+    world.fault_log.region_pause =
+        Some((spared, world.now + duration_us + 2 * CONNECTION_CHECK_US));
+    for i in 0..world.cluster.hosts.len() {
+        if i != spared && !world.cluster.is_far(spared, i) && world.rng.random_bool(0.9) {
+            world.pause(i, duration_us);
+        }
+    }
+}

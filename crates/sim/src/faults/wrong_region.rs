@@ -1,0 +1,75 @@
+//! The clocks of a whole region jump, and the region is cut off (rule R10).
+
+use rand::Rng;
+
+use super::{JUMPS_MS, one_region};
+use crate::world::World;
+use crate::world::actors::Fault;
+
+/// The time in which all nodes notice a jump, a cut or a restart, in microseconds.
+const NOTICE_US: u64 = 4_000_000;
+
+/// Runs its whole script in [`Fault::start`], so it must be the last fault of a run.
+pub(crate) struct RegionClockJumps;
+
+impl Fault for RegionClockJumps {
+    fn start(&mut self, world: &mut World) {
+        for _ in 0..3 {
+            run_wrong_region(world);
+        }
+    }
+}
+
+/// One round of the script. The clocks of a region jump together. The region is cut
+/// off, and some of its nodes crash. Then only an outvoted minority may refuse to store times,
+/// and it must. After the correction, no node may refuse.
+fn run_wrong_region(world: &mut World) {
+    world.run_for(NOTICE_US);
+    check_clock_faults(world, "all clocks are right", |_| Some(false));
+    let is_wrong = one_region(world);
+    let wrong = Vec::from_iter((0..is_wrong.len()).filter(|i| is_wrong[*i]));
+    let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
+    for i in &wrong {
+        world.set_jump(*i, jump_ms);
+    }
+    world.run_for(NOTICE_US);
+    world.network.split(&is_wrong);
+    let mut has_crashed = false;
+    for i in &wrong {
+        if world.rng.random_bool(0.5) {
+            has_crashed = true;
+            world.crash(*i, true);
+            world.start(*i);
+        }
+    }
+    world.run_for(NOTICE_US);
+    let is_minority = |i: usize| {
+        let side = is_wrong
+            .iter()
+            .filter(|other| **other == is_wrong[i])
+            .count();
+        // A half was a minority if one of its nodes went down before the cut was noticed.
+        let is_open = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
+        (!is_open).then_some(2 * side < is_wrong.len())
+    };
+    check_clock_faults(world, "the regions disagree and are cut apart", is_minority);
+    for i in &wrong {
+        world.set_jump(*i, 0);
+    }
+    world.network.heal();
+}
+
+/// Checks which nodes refuse to store times. `must_refuse` returns `None` if both are right.
+fn check_clock_faults(world: &mut World, when: &str, must_refuse: impl Fn(usize) -> Option<bool>) {
+    for (i, host) in world.cluster.hosts.iter().enumerate() {
+        let fault = host
+            .node
+            .as_ref()
+            .and_then(|node| node.inspect().clock_fault());
+        if must_refuse(i).is_some_and(|must| must != fault.is_some()) {
+            world.violations.push(format!(
+                "{when}, but node {i} has the clock fault {fault:?}"
+            ));
+        }
+    }
+}

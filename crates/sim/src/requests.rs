@@ -1,0 +1,55 @@
+//! Builders for the requests that simulated clients and operators send.
+
+use quorate_protocol::{
+    BucketAction, BucketKind, BucketRequest, Header, KeyWrite, Options, PropertyChanges, Quorum,
+    Request, Write,
+};
+use rand::Rng;
+
+use crate::clients::TIMEOUT_MS_MAX;
+
+/// How long a client waits after its request's deadline before it gives up.
+const CLIENT_SLACK_US: u64 = 500_000;
+
+/// Sets these properties of a bucket, and creates it if necessary.
+pub(crate) fn set_bucket(bucket: impl Into<String>, changes: PropertyChanges) -> Request {
+    let (bucket, action) = (bucket.into(), BucketAction::Set(changes));
+    Request::Bucket(BucketRequest { bucket, action })
+}
+
+pub(crate) fn of_kind(kind: BucketKind) -> PropertyChanges {
+    PropertyChanges {
+        kind: Some(kind),
+        ..PropertyChanges::default()
+    }
+}
+
+pub(crate) fn write_one(key: KeyWrite, options: Options) -> Request {
+    let keys = vec![key];
+    Request::Write(Write { keys, options })
+}
+
+/// The options of a read that waits for this quorum.
+pub(crate) fn reading(r: Quorum) -> Options {
+    Options {
+        r: Some(r),
+        ..Options::default()
+    }
+}
+
+pub(crate) fn draw_timeout_ms(rng: &mut impl Rng) -> u32 {
+    rng.random_range(200..TIMEOUT_MS_MAX)
+}
+
+/// The header of a request with this timeout.
+pub(crate) fn within(timeout_ms: u32) -> Header {
+    Header {
+        timeout_ms,
+        ..Header::default()
+    }
+}
+
+/// How long a client waits for the answer to a request with this timeout.
+pub(crate) fn patience_us(timeout_ms: u32) -> u64 {
+    u64::from(timeout_ms) * 1_000 + CLIENT_SLACK_US
+}

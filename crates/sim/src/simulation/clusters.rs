@@ -1,0 +1,71 @@
+//! Draws the shape of the cluster, for the profiles in which it varies by seed.
+
+use rand::Rng;
+
+use super::mixed;
+use crate::faults::lifecycle;
+use crate::profile::Profile;
+use crate::random::stream;
+
+/// Draws the cluster of a seed, and whether its operators alter replica sets.
+pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    if profile.lifecycle {
+        return lifecycle::draw_cluster(seed, profile);
+    }
+    if profile.mixed {
+        return mixed::draw_cluster(seed, profile);
+    }
+    let mut drawn = draw_linearizable_cluster(seed, profile);
+    let mut rng = stream(seed, 61);
+    if profile.is_about_alterations() {
+        if rng.random_bool(0.5) {
+            (drawn.regions, drawn.copies) = (3, 1);
+        }
+    } else if profile.alterations {
+        // The other seeds keep their numeric quorums.
+        drawn.alterations = rng.random_bool(0.4);
+        if drawn.alterations {
+            (drawn.changes, drawn.spares) = (true, profile.spares);
+        }
+    }
+    drawn
+}
+
+/// Draws the cluster of a linearizable profile. Other profiles stay as they are.
+fn draw_linearizable_cluster(seed: u64, profile: &Profile) -> Profile {
+    if profile.degraded {
+        return draw_degraded_cluster(seed, profile);
+    }
+    if !profile.linearizable || profile.moves {
+        return profile.clone();
+    }
+    let mut rng = stream(seed, 51);
+    let (regions, copies, nodes) = match rng.random_range(0..6) {
+        0 | 1 => (1, 3, (3, 3)),
+        2 => (1, 3, (4, 4)),
+        3 | 4 => (1, 5, (5, 5)),
+        _ => (3, 1, (3, 4)),
+    };
+    // Without alterations, a random change could remove a region of the buckets.
+    let changes = profile.changes && regions == 1 && (profile.restarts || rng.random_bool(0.4));
+    Profile {
+        regions,
+        copies,
+        nodes,
+        changes,
+        spares: if changes { profile.spares } else { 0 },
+        ..profile.clone()
+    }
+}
+
+/// One region of three nodes, or three regions of one or two.
+fn draw_degraded_cluster(seed: u64, profile: &Profile) -> Profile {
+    let shapes = [(1, 3, 3), (3, 1, 3), (3, 1, 6), (3, 2, 6)];
+    let (regions, copies, nodes) = shapes[(seed % 4) as usize];
+    Profile {
+        regions,
+        copies,
+        nodes: (nodes, nodes),
+        ..profile.clone()
+    }
+}

@@ -1,0 +1,84 @@
+//! The profile `mixed`, which combines what the other profiles keep apart.
+//!
+//! Each seed takes the cluster of `changes`, `alterations` or `linearizable`. The first two run the
+//! workloads of `short`. Rolling upgrades, wiped disks and slow links are drawn independently.
+
+use rand::Rng;
+
+use super::clusters;
+use crate::fault_model::{FaultKind, FaultModel, SLOW_RECORDS_US};
+use crate::profile::Profile;
+use crate::random::stream;
+use crate::world::World;
+use crate::world::actors::Need;
+
+/// Draws the cluster and the operators of a seed.
+pub(super) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
+    let mut rng = stream(seed, 91);
+    let cluster = match rng.random_range(0..6) {
+        0 => clusters::draw_cluster(seed, &Profile::CHANGES),
+        1..=3 => clusters::draw_cluster(seed, &Profile::ALTERATIONS),
+        4 => clusters::draw_cluster(seed, &Profile::LINEARIZABLE),
+        // Few seeds of `linearizable` have both regions and alterations.
+        _ => Profile {
+            regions: 3,
+            copies: 1,
+            ..Profile::LINEARIZABLE
+        },
+    };
+    Profile {
+        name: profile.name,
+        mixed: true,
+        updates: rng.random_bool(0.4),
+        operations: profile.operations,
+        mutant: profile.mutant,
+        ..cluster
+    }
+}
+
+/// Makes slow links and lost disks more frequent than in the other profiles.
+pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut FaultModel) {
+    use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+    let mut rng = stream(seed, 92);
+    if profile.regions > 1 && rng.random_bool(0.3) {
+        faults.slow_link_delay_us = SLOW_RECORDS_US;
+    }
+    // A seed has at most one kind of data loss.
+    let is_other_loss = |one: &FaultKind| matches!(one, Corruption | LoseUnsyncedData | RecordLoss);
+    if !faults.is_none() && !faults.kinds.iter().any(is_other_loss) && rng.random_bool(0.5) {
+        faults.kinds.extend([Rollback; 4]);
+    }
+}
+
+/// The pairs of features that a finished seed has exercised, so that tests can require them.
+pub(crate) fn combinations(world: &World) -> Vec<String> {
+    if !world.profile.mixed {
+        return Vec::new();
+    }
+    let has = |name: &str| world.stats.counts.get(name).is_some_and(|count| *count > 0);
+    let has_regions = world.profile.regions > 1;
+    let is_altered = world.cluster.replica_sets().iter().any(|set| {
+        world.cluster.settled_layout.replication(set) != world.cluster.first_layout.replication(set)
+    });
+    let features = [
+        ("wipe", has("empty disk after a change")),
+        ("upgrade", has("other version")),
+        ("slow link", has("slow records")),
+        ("altered regions", is_altered && has_regions),
+        ("linearizable", world.profile.linearizable),
+        ("watches", world.actors.needs(Need::TimeToWatch)),
+        ("expiry", world.actors.needs(Need::TimeToExpire)),
+        ("CRDTs", has("CRDT: added")),
+        ("Redis", has("redis: done")),
+    ];
+    let names = Vec::from_iter(features.iter().filter(|one| one.1).map(|one| one.0));
+    let mut pairs = Vec::new();
+    for (at, first) in names.iter().enumerate() {
+        pairs.extend(
+            names[at + 1..]
+                .iter()
+                .map(|second| format!("{first} + {second}")),
+        );
+    }
+    pairs
+}

@@ -1,0 +1,200 @@
+//! Draws the world of a seed: its first layout, its fault model and the limits of its nodes.
+
+use std::time::Duration;
+
+use quorate_node::{LEVELS, Limits, newest_level};
+use quorate_ring::{ClusterId, Layout, LayoutSpec};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha12Rng;
+
+use super::{clusters, mixed};
+use crate::clients::{Mix, NOMINAL_N, SKEW_US, TIMEOUT_MS_MAX};
+use crate::fault_model::FaultModel;
+use crate::faults::cold_reads::ColdReads;
+use crate::faults::lifecycle;
+use crate::faults::lifecycle::prepare_lifecycle;
+use crate::focus::Focus;
+use crate::profile::{Mutant, Profile};
+use crate::topology::{draw_machines, node_spec};
+use crate::workloads::expiring;
+use crate::world::World;
+use crate::world::cluster::Cluster;
+
+/// A world without actors, and the drawn inputs of the actors that its configuration depends on.
+pub(crate) struct Setup {
+    pub(super) world: World,
+    pub(super) mix: Mix,
+    pub(super) cold_reads: Option<ColdReads>,
+}
+
+impl Setup {
+    pub(super) fn draw(seed: u64, profile: &Profile) -> Self {
+        let profile = &clusters::draw_cluster(seed, profile);
+        let mut rng = ChaCha12Rng::seed_from_u64(seed);
+        let nodes = rng.random_range(profile.nodes.0..=profile.nodes.1);
+        let machines = draw_machines(seed, profile, nodes);
+        let id = |position| lifecycle::founder_id(seed, profile, position);
+        let spec = |position| node_spec(id(position), 1, profile.regions, machines);
+        let spec = LayoutSpec {
+            partitions: profile.partitions,
+            replicas: profile.copies,
+            ..LayoutSpec::new(newest_level(LEVELS), (0..nodes).map(spec).collect())
+        };
+        let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
+        let mut faults = FaultModel::draw(profile, &mut rng);
+        if profile.mixed {
+            mixed::add_faults(seed, profile, &mut faults);
+        }
+        faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
+        let cold_reads = ColdReads::draw(seed, profile, faults.is_none());
+        // A slow disk is a fault: its replica refuses reads, and fallbacks take its place.
+        let has_fixed_faults =
+            profile.focus.is_some() || profile.overload || profile.pauses || profile.home_moves;
+        let cold_reads = cold_reads.filter(|_| !has_fixed_faults && !profile.degraded);
+        faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
+        if profile.overload {
+            // A request may wait for a stalled node, and then in its queues.
+            faults.parked_us_max = 4_000_000;
+        }
+        let cluster = Cluster::new(profile, layout, machines);
+        let mut world = World::new(profile, rng, cluster, faults);
+        let mix = draw_mix(&mut world, seed);
+        world.cluster.limits = draw_limits(seed, profile, &mut world.rng);
+        if profile.alterations {
+            prepare_alterations(&mut world, seed);
+        }
+        if profile.lifecycle {
+            prepare_lifecycle(&mut world, seed);
+        }
+        tune_maintenance(&mut world.cluster.limits, profile, cold_reads.as_ref());
+        Setup {
+            world,
+            mix,
+            cold_reads,
+        }
+    }
+}
+
+fn draw_mix(world: &mut World, seed: u64) -> Mix {
+    let profile = &world.profile;
+    let mut mix = match profile.focus {
+        Some(focus) => focus.mix(),
+        None if profile.linearizable || profile.home_moves => Mix::default(),
+        None => Mix::draw(profile, seed, &world.cluster.first_layout, &mut world.rng),
+    };
+    if profile.pauses {
+        mix.use_local_quorums();
+    }
+    if world.scope.is_calm && mix.has_groups {
+        mix.meet_batches();
+    }
+    mix
+}
+
+fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
+    // In some seeds, nodes have room for only a few hints, and in some the background work is
+    // very slow.
+    let hint_bytes_max = [300, u64::MAX, u64::MAX][rng.random_range(0..3)];
+    let background_bytes_per_second = [20_000, 10 << 20][rng.random_range(0..2)];
+    // Most seeds use the default. Some hedge every late read, and some have room for only one
+    // repair.
+    let hedge_percent = [0, 10, 10, 100][rng.random_range(0..4)];
+    let repairs_max = [1, 64][rng.random_range(0..2)];
+    // In some seeds, a few writes are already too many for a disk that is busy.
+    let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
+    // Ownership transfers and sloppy quorums are exact only while replicas accept all writes.
+    let disk_backlog_bytes_max =
+        if profile.restarts || profile.pauses || profile.cuts || profile.degraded {
+            usize::MAX
+        } else {
+            disk_backlog_bytes_max
+        };
+    // This is slow in most seeds, so that much happens while a layout changes.
+    let bootstrap_bytes_per_second = if profile.changes {
+        [300, 1_000, 5_000, 1 << 30][rng.random_range(0..4)]
+    } else {
+        1 << 30
+    };
+    let is_directed = profile.focus.is_some() || profile.linearizable;
+    let is_short = is_directed || profile.overload || profile.is_about_alterations();
+    let ttl_skew_us = if expiring::is_long(seed) && !is_short {
+        expiring::LONG_US
+    } else {
+        SKEW_US
+    };
+    let timeout_max = Duration::from_millis(TIMEOUT_MS_MAX.into());
+    let mut limits = Limits {
+        hint_bytes_max,
+        background_bytes_per_second,
+        hedge_percent,
+        repairs_max,
+        disk_backlog_bytes_max,
+        bootstrap_bytes_per_second,
+        ttl_skew_max: Duration::from_micros(ttl_skew_us),
+        timeout: timeout_max,
+        timeout_max,
+        ..Limits::default()
+    };
+    if is_directed {
+        // Tight limits would only keep the seed from its focus.
+        limits.hint_bytes_max = u64::MAX;
+    }
+    if is_directed || profile.retirements {
+        limits.bootstrap_bytes_per_second = 1 << 30;
+    }
+    if profile.overload {
+        limits.disk_backlog_bytes_max = usize::MAX;
+        limits.background_bytes_per_second = 10 << 20;
+    }
+    limits
+}
+
+/// Sets the fault budget and the limits of a seed with alterations.
+fn prepare_alterations(world: &mut World, seed: u64) {
+    let is_short = world.profile.alters_regions() || world.profile.linearizable;
+    // Operators may declare nodes dead exactly if no disk loses data.
+    let may_shrink = is_short
+        && world.scope.may_declare_dead
+        && (world.profile.home_moves || !seed.is_multiple_of(3));
+    world.cluster.n = if may_shrink { 1 } else { NOMINAL_N };
+    world.scope.may_declare_dead &= !may_shrink;
+    if world.profile.is_about_alterations() {
+        world.faults.slow_link_delay_us = 0;
+    }
+    if world.profile.home_moves {
+        world.cluster.limits.bootstrap_bytes_per_second = 1 << 30;
+        world.cluster.limits.disk_backlog_bytes_max = usize::MAX;
+    }
+}
+
+/// Sets the intervals and rates of background work, which depend on the other limits.
+fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&ColdReads>) {
+    // In a long seed, frequent maintenance would take most of the time.
+    let is_long = limits.ttl_skew_max > Duration::from_micros(SKEW_US);
+    limits.anti_entropy_interval = Duration::from_secs(match profile.focus {
+        _ if is_long => 300,
+        Some(focus) if focus.delays_anti_entropy() => 30,
+        _ => 5,
+    });
+    limits.tombstone_gc_interval = match profile.mutant {
+        Some(Mutant::PurgeEarly) => Duration::from_millis(10),
+        // Garbage collection would spread the tombstones before the late values arrive.
+        _ if profile.focus == Some(Focus::LateMerges) => Duration::from_secs(25),
+        _ => limits.timeout_max,
+    };
+    // If disks lose data in every seed, nodes must find the loss while clients still write.
+    limits.scrub_interval = Duration::from_secs(if is_long {
+        300
+    } else if !profile.losses {
+        10
+    } else if cold_reads.is_some_and(ColdReads::slows_down_scrubs) {
+        // With a shorter interval, the node would never be idle.
+        5
+    } else {
+        2
+    });
+    if profile.mutant == Some(Mutant::DeferNothing) {
+        limits.deferral_max = Duration::ZERO;
+    }
+    limits.copy_bytes_per_second = limits.bootstrap_bytes_per_second;
+}

@@ -1,0 +1,81 @@
+//! Runs workloads with faults that no profile combines them with.
+
+use super::Simulation;
+use super::setup::Setup;
+use crate::REQUESTS_SUCCEEDED;
+use crate::checkers::add_checkers;
+use crate::fault_model::FaultModel;
+use crate::faults::cuts::MinorityCuts;
+use crate::faults::restarts::RollingRestarts;
+use crate::history::Operation;
+use crate::profile::Profile;
+use crate::random::{SharedRng, stream};
+use crate::workloads::linearizable::LinearizableClients;
+use crate::workloads::registers::Registers;
+use crate::workloads::transfers::Transfers;
+use crate::world::actors::Fault;
+
+const SEED: u64 = 0;
+
+/// Runs register and Redis clients under one fault, which must count `injected`. Linearizable
+/// clients cue scripted faults, which otherwise start by themselves.
+fn assert_composes(fault: impl Fault, injected: &str, has_linearizable: bool) {
+    let profile = Profile {
+        nodes: (3, 3),
+        partitions: 1,
+        operations: (20, 20),
+        ..Profile::SHORT
+    };
+    let Setup { mut world, mix, .. } = Setup::draw(SEED, &profile);
+    world.faults = FaultModel::none();
+    world.scope.is_calm = false;
+    let actors = &mut world.actors;
+    add_checkers(actors, &mix.keys);
+    actors.add_workload(Registers::new(&mix));
+    actors.add_workload(
+        (0..100)
+            .find_map(|seed| Transfers::draw(seed, false))
+            .unwrap(),
+    );
+    if has_linearizable {
+        actors.add_workload(LinearizableClients::new(SharedRng::new(stream(SEED, 1))));
+    }
+    actors.add_fault(fault);
+    world.boot();
+    world.run_for(4_000_000);
+    let report = Simulation {
+        seed: SEED,
+        world,
+        mix,
+    }
+    .finish();
+
+    assert_eq!(report.violations, Vec::<String>::new());
+    let has = |name| report.counts.get(name).is_some_and(|count| *count > 0);
+    assert!(
+        has(injected) && has("transfers: done"),
+        "{:?}",
+        report.counts
+    );
+    assert_eq!(has(REQUESTS_SUCCEEDED), has_linearizable);
+    assert!(report.history.iter().any(Operation::acknowledged));
+}
+
+fn cuts() -> MinorityCuts {
+    MinorityCuts::new(SharedRng::new(stream(SEED, 2)))
+}
+
+#[test]
+fn a_scripted_fault_starts_without_a_cue() {
+    assert_composes(cuts(), "cut link", false);
+}
+
+#[test]
+fn a_scripted_fault_starts_on_cue() {
+    assert_composes(cuts(), "cut link", true);
+}
+
+#[test]
+fn restarts_compose_with_mixed_workloads() {
+    assert_composes(RollingRestarts, "restart", true);
+}

@@ -1,0 +1,116 @@
+//! The clients of the profile `home-moves`. They ask nodes in all regions to put the same key if it
+//! is absent, a moment after each other. Meanwhile, operators move the home region and change `n`.
+//!
+//! No key may have a second winner (rule A9), no request may fail, and no winner may be lost.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{Action, Answer, Condition, KeyWrite, Options, Refusal, Value};
+use rand::Rng;
+use rand_chacha::ChaCha12Rng;
+
+use super::creations::export;
+use super::log::Log;
+use crate::clients::TIMEOUT_MS_MAX;
+use crate::random::stream;
+use crate::requests::write_one;
+use crate::world::World;
+use crate::world::actors::{Need, Workload};
+use crate::world::events::Event;
+use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 12 << CALLER_BITS;
+const BUCKET_NAME: &str = "locks";
+/// When the clients begin, in microseconds. All nodes are connected by then.
+const BEGIN_US: u64 = 1_000_000;
+/// The mean time between two requests, in microseconds.
+const GAP_US: u64 = 30_000;
+const REQUESTS: usize = 300;
+/// The mean number of requests for a key.
+const CONTENDERS: usize = 4;
+/// The number of keys for which clients contend at the same time.
+const KEYS_AT_ONCE: usize = 3;
+
+/// The clients.
+pub(crate) struct Contenders {
+    rng: ChaCha12Rng,
+    log: Log<()>,
+    /// The keys for which a put has succeeded.
+    won: BTreeSet<String>,
+}
+
+impl Contenders {
+    pub(crate) fn new(seed: u64) -> Self {
+        Contenders {
+            rng: stream(seed, 62),
+            log: Log::new(CALLERS),
+            won: BTreeSet::new(),
+        }
+    }
+}
+
+impl Workload for Contenders {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn start(&mut self, world: &mut World) {
+        world.schedule(BEGIN_US, Event::Begin(CALLERS, 0));
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        let sent = self.log.sent.len();
+        if sent == REQUESTS {
+            return;
+        }
+        let number = sent / CONTENDERS + self.rng.random_range(0..KEYS_AT_ONCE);
+        let key = format!("lock-{number}");
+        let put = KeyWrite {
+            condition: Some(Condition::Absent),
+            ..KeyWrite::new(BUCKET_NAME, &key, Action::put(Value::new("v")))
+        };
+        let node = self.rng.random_range(0..world.cluster.hosts.len());
+        let request = write_one(put, Options::default());
+        self.log.send(world, node, TIMEOUT_MS_MAX, key, (), request);
+        world.count(REQUESTS_SENT);
+        let gap_us = self.rng.random_range(0..2 * GAP_US);
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
+    }
+
+    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
+        let sent = self.log.answered(world.now, told.caller, &told.answer);
+        let why = match told.answer {
+            Answer::Keys(_) if self.won.insert(sent.key.clone()) => {
+                world.count(REQUESTS_SUCCEEDED);
+                return;
+            }
+            Answer::Keys(_) => "is a second winner".to_owned(),
+            Answer::Refused(Refusal::ConditionFailed(_) | Refusal::BucketChanged(_)) => return,
+            other => format!("has failed: {other:?}"),
+        };
+        world.violations.push(format!(
+            "key {}: the put at node {} from {} to {} {why}",
+            sent.key, told.node, sent.start, world.now
+        ));
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToWork && self.log.sent.len() < REQUESTS
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.won.iter();
+        keys.map(|key| (BUCKET_NAME.to_owned(), key.clone()))
+            .collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let found = BTreeSet::from_iter(export(world, BUCKET_NAME));
+        for key in found.symmetric_difference(&self.won) {
+            let why = format!("key {key}: it has a winner or a value at rest, but not both");
+            world.violations.push(why);
+        }
+    }
+}

@@ -1,0 +1,384 @@
+//! The CRDT clients: clients of counters, sets, maps and last-writer-wins buckets.
+//!
+//! Half of the seeds have CRDT clients. Each of them does one operation at a time.
+
+mod clients;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use quorate_crdt::{Operation, Value};
+use quorate_node::Event as NodeEvent;
+use quorate_protocol::{
+    Action, Answer, BucketKind, Change, Condition, KeyAnswer, KeyContent, KeyWrite, List, Options,
+    Quorum, Refusal, Request,
+};
+use rand::Rng;
+use rand_chacha::ChaCha12Rng;
+
+use crate::history::Outcome;
+use crate::random::stream;
+use crate::requests::{draw_timeout_ms, of_kind, patience_us, reading, set_bucket, within};
+use crate::sessions::Session;
+use crate::topology::{HOME, region_of};
+use crate::types::{
+    CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, amount, check_history, flatten,
+};
+use crate::world::World;
+use crate::world::actors::{Need, START_US, Workload};
+use crate::world::events::Event;
+use crate::world::rpc::NodeAnswer;
+
+/// The lowest caller id of the CRDT clients' requests.
+const CALLERS: u64 = 1 << 47;
+
+/// A request that waits for its answer. A client that retries an operation sends a new request.
+struct PendingRequest {
+    /// The client. `None` if an operator creates a bucket.
+    client: Option<usize>,
+    request: Request,
+}
+
+#[derive(Default)]
+struct Client {
+    /// The operation under way.
+    busy: Option<CrdtEvent>,
+    /// The latest reads: the key, the context and the result of each.
+    reads: Vec<(String, Bytes, Rc<Snapshot>)>,
+    session: Option<Session<Bytes>>,
+}
+
+/// The CRDT clients, and their operations.
+pub(crate) struct CrdtClients {
+    rng: ChaCha12Rng,
+    clients: Vec<Client>,
+    /// The mean pause between two operations of a client, in microseconds.
+    think_us: u64,
+    /// Whether fallbacks may take part.
+    sloppy: bool,
+    /// Replaces the default quorum, which overlaps only within a region.
+    quorum: Option<Quorum>,
+    /// Whether only one node's clock jumps in this seed. Then the timestamps of the other nodes are
+    /// correct.
+    one_clock_jumps: bool,
+    /// The buckets that have been created, by kind.
+    created: Vec<BucketKind>,
+    /// The requests without an answer, by caller id.
+    asked: BTreeMap<u64, PendingRequest>,
+    next_caller: u64,
+    next_id: u64,
+    /// How many increments each counter has had.
+    slots: BTreeMap<String, u32>,
+    /// The number of the current key for each kind of bucket. The checks can distinguish only a
+    /// limited number of increments of one counter. After that, the clients use a new key.
+    key_number: BTreeMap<BucketKind, u32>,
+    /// The finished operations.
+    done: Vec<CrdtEvent>,
+}
+
+pub(crate) fn bucket_of(kind: BucketKind) -> String {
+    format!("sim-{kind}")
+}
+
+impl Client {
+    /// Every second client has a session.
+    fn new(client: usize) -> Self {
+        Client {
+            session: (client % 2 == 1).then(|| Session::new(client << 16)),
+            ..Client::default()
+        }
+    }
+}
+
+impl CrdtClients {
+    /// Creates the CRDT clients, if the seed has any.
+    pub(crate) fn draw(seed: u64) -> Option<Self> {
+        let mut rng = stream(seed, 1);
+        let clients = rng.random_range(1..=3);
+        rng.random_bool(0.5).then(|| CrdtClients {
+            clients: (0..clients).map(Client::new).collect(),
+            think_us: rng.random_range(10_000..300_000),
+            sloppy: rng.random_bool(0.5),
+            quorum: None,
+            one_clock_jumps: rng.random_bool(0.8),
+            created: Vec::new(),
+            asked: BTreeMap::new(),
+            next_caller: CALLERS,
+            next_id: 0,
+            slots: BTreeMap::new(),
+            key_number: BTreeMap::new(),
+            done: Vec::new(),
+            rng,
+        })
+    }
+
+    fn options(&self) -> Options {
+        Options {
+            sloppy: Some(self.sloppy),
+            r: self.quorum,
+            w: self.quorum,
+            ..Options::default()
+        }
+    }
+
+    /// An operator creates a bucket, and tries again until that succeeds. The operators are
+    /// numbered after the clients, in the order of [`KINDS`].
+    fn create(&mut self, world: &mut World, operator: usize) {
+        let kind = KINDS[operator - self.clients.len()];
+        if !self.created.contains(&kind) {
+            let mut changes = of_kind(kind);
+            changes.regions = restricts_crdts(world).then(|| vec![HOME.to_owned()]);
+            self.ask(world, None, set_bucket(bucket_of(kind), changes));
+            world.schedule(3_000_000, Event::Begin(CALLERS, operator));
+        }
+    }
+
+    fn pause(&mut self, world: &mut World, client: usize) {
+        let pause = self.rng.random_range(0..self.think_us * 2);
+        world.schedule(pause, Event::Begin(CALLERS, client));
+    }
+
+    /// Sends a request to a random node.
+    fn ask(&mut self, world: &mut World, client: Option<usize>, request: Request) {
+        self.next_caller += 1;
+        let node = self.rng.random_range(0..world.cluster.hosts.len());
+        let mut header = within(draw_timeout_ms(&mut self.rng));
+        let session = client.and_then(|client| self.clients[client].session.as_ref());
+        let key = request.target().map_or("", |(_, key)| key);
+        header.session = session.map(|session| session.told(key).cloned().into_iter().collect());
+        let patience_us = patience_us(header.timeout_ms);
+        world.call(node, patience_us, self.next_caller, header, request.clone());
+        let asked = PendingRequest { client, request };
+        self.asked.insert(self.next_caller, asked);
+    }
+
+    /// Reads each key from all replicas, and lists the keys of each bucket. Returns the names in
+    /// each object.
+    fn read_all(&self, world: &mut World) -> BTreeMap<String, Names> {
+        let mut at_rest = BTreeMap::new();
+        let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (bucket, key) in self.keys() {
+            let answer = world.read_at_rest(&bucket, &key);
+            let is_there = answer
+                .as_ref()
+                .is_some_and(|answer| answer.name() == "Found");
+            // If nodes were permanently lost, the remaining nodes may not know the bucket or its
+            // kind. Then they cannot answer the read.
+            let is_refused = matches!(
+                answer,
+                Some(Answer::Refused(Refusal::Impossible(_)) | Answer::QuorumTimeout(_))
+            );
+            let is_gone = world.fault_log.disaster.is_some() && is_refused;
+            let keys = listed.entry(bucket.clone()).or_default();
+            if is_there {
+                keys.push(key.clone());
+            } else if answer != Some(KeyAnswer::Absent.into()) && !is_gone {
+                world.violations.push(format!(
+                    "key {key}: at rest, a read of all replicas gave {answer:?}"
+                ));
+            }
+            // The remaining nodes may not know that this is an `lww` bucket. Then they keep
+            // siblings.
+            let mut found = BTreeMap::new();
+            show(&key, answer, &mut found);
+            let has_siblings =
+                bucket == bucket_of(BucketKind::Lww) && found.values().any(|names| names.len() > 1);
+            if world.fault_log.disaster.is_some() && has_siblings {
+                continue;
+            }
+            at_rest.extend(found);
+        }
+        for (bucket, mut keys) in listed {
+            keys.sort_unstable();
+            let list = Request::List(List {
+                bucket: bucket.clone(),
+                limit: 1_000,
+                options: reading(Quorum::All),
+                ..List::default()
+            });
+            let answer = world.ask_and_wait(list);
+            // The remaining nodes may know the bucket only from writes, and not know its kind.
+            let is_unknown = matches!(answer, Some(Answer::QuorumTimeout(_))) && keys.is_empty();
+            if world.fault_log.disaster.is_some() && is_unknown {
+                continue;
+            }
+            if !matches!(&answer, Some(Answer::Listed(listing)) if listing.keys == keys) {
+                world.violations.push(format!(
+                    "at rest a listing of {bucket} gives {answer:?}, but the keys with values are \
+                     {keys:?}"
+                ));
+            }
+        }
+        at_rest
+    }
+
+    /// Ends all operations under way, and marks the operations for which guarantees are waived
+    /// because disks lost data or nodes were permanently lost.
+    fn close(&mut self, world: &World) {
+        for client in &mut self.clients {
+            if let Some(mut done) = client.busy.take() {
+                done.end = u64::MAX;
+                self.done.push(done);
+            }
+        }
+        let has_lost_data =
+            !world.fault_log.losses.is_empty() || !world.fault_log.lost_disks.is_empty();
+        // With several regions, only two replicas hold these buckets. If one of them has lost a
+        // record and the other one its latest state, no vote can tell whether the data was deleted.
+        let may_lose_both =
+            restricts_crdts(world) && world.stats.events.contains_key(&NodeEvent::LossFound);
+        for done in &mut self.done {
+            let key = crate::types::root(&done.object);
+            let was_under_way = world.fault_log.losses.iter().any(|loss| {
+                let affects_key = loss.key.as_deref().is_none_or(|lost| lost == key);
+                affects_key && done.start <= loss.at && (loss.at <= done.end || may_lose_both)
+            });
+            done.fragile = was_under_way || world.fault_log.disaster.is_some();
+            done.strict &= !has_lost_data;
+            if let Effect::Read(seen) | Effect::Remove(_, Some(seen)) = &mut done.effect
+                && has_lost_data
+            {
+                *seen = Rc::new(Snapshot {
+                    strict: false,
+                    session: None,
+                    ..Snapshot::clone(seen)
+                });
+            }
+        }
+    }
+}
+
+/// Adds the contents of a key, as an answer shows them, to `into`. Returns the context of the
+/// answer.
+fn show(key: &str, answer: Option<Answer>, into: &mut BTreeMap<String, Names>) -> Option<Bytes> {
+    let Ok(KeyAnswer::Found(content)) = answer?.of_key() else {
+        return None;
+    };
+    match &content {
+        KeyContent::Crdt(crdt) => {
+            let value = Value::decode(&crdt.value).ok()?;
+            flatten(key, &value, into);
+        }
+        KeyContent::Values { siblings, .. } => {
+            let text = |s: &quorate_protocol::FoundValue| {
+                String::from_utf8_lossy(&s.value.data).into_owned()
+            };
+            let names = siblings.iter().map(|s| (text(s), 1)).collect();
+            into.insert(key.to_owned(), names);
+        }
+    }
+    Some(content.context().clone())
+}
+
+impl Workload for CrdtClients {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn start(&mut self, world: &mut World) {
+        self.quorum = world.profile.alters_regions().then_some(Quorum::Majority);
+        for (operator, kind) in (self.clients.len()..).zip(KINDS) {
+            if kind != BucketKind::Register {
+                world.schedule(START_US, Event::Begin(CALLERS, operator));
+            }
+        }
+        for client in 0..self.clients.len() {
+            let delay = 1_000_000 + self.rng.random_range(0..self.think_us);
+            world.schedule(delay, Event::Begin(CALLERS, client));
+        }
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.healing {
+            return;
+        }
+        if client >= self.clients.len() {
+            return self.create(world, client);
+        }
+        if self.created.is_empty() {
+            return self.pause(world, client);
+        }
+        let (done, request) = self.next(client, world.now);
+        self.clients[client].busy = Some(done);
+        self.ask(world, Some(client), request);
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        world.return_answer(answered.caller, answered.answer);
+    }
+
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        let Some(PendingRequest { client, request }) = self.asked.remove(&caller) else {
+            return; // The request has its answer already.
+        };
+        let Some(client) = client else {
+            if let Some(Answer::Bucket(bucket)) = answer
+                && let Ok(kind) = bucket.kind.parse()
+                && !self.created.contains(&kind)
+            {
+                self.created.push(kind);
+            }
+            return;
+        };
+        match self.end(client, request, world.now, answer) {
+            Some(again) if !world.healing => {
+                world.count("sent again");
+                self.ask(world, Some(client), again);
+            }
+            Some(_) => {}
+            None => self.pause(world, client),
+        }
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToCompareTables || (need == Need::OneWrongClock && self.one_clock_jumps)
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = KINDS.into_iter().flat_map(|kind| {
+            let last = self.key_number.get(&kind).copied().unwrap_or(0);
+            let is_created = self.created.contains(&kind);
+            let keys = (0..=last).filter(move |_| is_created);
+            keys.map(move |i| (bucket_of(kind), format!("{kind}-{i}")))
+        });
+        keys.collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let at_rest = self.read_all(world);
+        self.close(world);
+        for done in &self.done {
+            let name = match (&done.effect, done.outcome) {
+                (_, Outcome::Fail) => "CRDT: refused",
+                (_, Outcome::Unknown) => "CRDT: unknown",
+                (Effect::Read(_), _) => "CRDT: read",
+                (Effect::Add(_), _) => "CRDT: added",
+                (Effect::Remove(_, None), _) => "CRDT: removed without context",
+                (Effect::Remove(_, Some(_)), _) => "CRDT: removed",
+            };
+            world.count(name);
+        }
+        let timing = Timing {
+            clocks_jumped: world.fault_log.clocks_jumped.len(),
+            // A write reaches its coordinator in two messages: from the client to a node, and
+            // from that node to the coordinator. Each message can take `late_us`.
+            late_us: 2 * world.scope.late_us,
+            has_lost_data: !world.fault_log.losses.is_empty()
+                || !world.fault_log.lost_disks.is_empty(),
+        };
+        world
+            .violations
+            .extend(check_history(&self.done, &at_rest, timing));
+    }
+}
+
+/// Whether a node may hold data of buckets with CRDTs.
+pub(crate) fn may_hold_crdt(world: &World, node: usize) -> bool {
+    !restricts_crdts(world) || region_of(node, world.profile.regions) == HOME
+}
+
+/// Whether the buckets with CRDTs stay in [`HOME`]. Alterations would move them.
+pub(crate) fn restricts_crdts(world: &World) -> bool {
+    world.profile.regions > 1 && !world.profile.alterations
+}

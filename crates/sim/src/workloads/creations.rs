@@ -1,0 +1,230 @@
+//! A client whose puts race with creations of their buckets, with different kinds and placements.
+//!
+//! It drops nothing, and puts each key once. After convergence, every acknowledged put must be in
+//! its bucket, or in an earlier incarnation of it (a superseded generation) that the status names.
+//!
+//! It also races explicit and automatic creations of Redis databases. The explicit one must win.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::{
+    Action, Answer, BucketAction, BucketKind, BucketRequest, KeyWrite, List, NewValue, Options,
+    PropertyChanges, Quorum, Request, Superseded, Value, is_redis_database,
+};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha12Rng;
+
+use super::log::Log;
+use crate::random::stream;
+use crate::requests::{draw_timeout_ms, reading, set_bucket, write_one};
+use crate::world::World;
+use crate::world::actors::{Need, Workload};
+use crate::world::events::Event;
+use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 13 << CALLER_BITS;
+const BUCKETS: usize = 3;
+/// The number of requests for each bucket. The first ones are creations.
+const REQUESTS: usize = 12;
+
+/// The client. Its log has the bucket of each request.
+pub(crate) struct Creations {
+    rng: ChaCha12Rng,
+    copies: u8,
+    log: Log<String>,
+    /// The number of requests so far, without those for Redis databases.
+    steps: usize,
+    /// The positions in the log of the explicit creations of Redis databases.
+    explicit: Vec<usize>,
+}
+
+impl Creations {
+    /// Creates the client, if the seed has it.
+    pub(crate) fn draw(seed: u64, copies: u8) -> Option<Self> {
+        let (mut rng, log) = (stream(seed, 23), Log::new(CALLERS));
+        rng.random_bool(0.2).then_some(Creations {
+            rng,
+            copies,
+            log,
+            steps: 0,
+            explicit: Vec::new(),
+        })
+    }
+
+    fn properties(&mut self) -> PropertyChanges {
+        PropertyChanges {
+            kind: self.rng.random_bool(0.5).then_some(BucketKind::Lww),
+            n: self.rng.random_bool(0.2).then_some(self.copies + 1),
+            group_by: self.rng.random_bool(0.5).then(|| "-".to_owned()),
+            ..PropertyChanges::default()
+        }
+    }
+
+    /// Creates a new Redis database explicitly and automatically, through two random nodes.
+    fn race_for_database(&mut self, world: &mut World) {
+        let bucket = format!("redis-{}", self.explicit.len());
+        let kind = BucketKind::ALL.choose(&mut self.rng).copied();
+        let changes = PropertyChanges {
+            kind,
+            w: Some(Quorum::All),
+            ..PropertyChanges::default()
+        };
+        let automatic = Request::Bucket(BucketRequest {
+            bucket: bucket.clone(),
+            action: BucketAction::AutoCreateDatabase,
+        });
+        self.explicit.push(self.log.sent.len());
+        for request in [set_bucket(&bucket, changes), automatic] {
+            let node = self.rng.random_range(0..world.cluster.hosts.len());
+            let timeout_ms = draw_timeout_ms(&mut self.rng);
+            self.log.send(
+                world,
+                node,
+                timeout_ms,
+                String::new(),
+                bucket.clone(),
+                request,
+            );
+        }
+    }
+
+    /// Checks that no automatic creation has overridden an explicit one, which sets `w`.
+    fn check_databases(&self, world: &mut World) {
+        let nodes = world
+            .cluster
+            .hosts
+            .iter()
+            .filter_map(|host| host.node.as_ref());
+        let entries = Vec::from_iter(nodes.flat_map(|node| node.inspect().buckets()));
+        for creation in self.explicit.iter().map(|at| &self.log.sent[*at]) {
+            let latest = entries.iter().filter(|e| e.name == creation.op).max();
+            let properties = latest.and_then(|entry| entry.properties.as_ref());
+            let has_won = properties.is_some_and(|properties| properties.w.is_some());
+            let mut superseded = latest.iter().flat_map(|entry| entry.superseded_in_use());
+            if !has_won && (creation.is_done() || superseded.any(|(_, used)| used.is_some())) {
+                world.violations.push(format!(
+                    "the explicit creation of {} is overridden: {latest:?}",
+                    creation.op
+                ));
+            }
+        }
+    }
+}
+
+/// The keys of a bucket or of a superseded generation, as an export reads them.
+pub(crate) fn export(world: &mut World, name: &str) -> Vec<String> {
+    let (mut keys, mut after) = (Vec::new(), None);
+    loop {
+        let answer = world.ask_and_wait(Request::List(List {
+            bucket: name.to_owned(),
+            after,
+            limit: 100,
+            values: true,
+            options: reading(Quorum::Majority),
+            ..List::default()
+        }));
+        let Some(Answer::Listed(page)) = answer else {
+            world
+                .violations
+                .push(format!("at rest, a listing of {name} gave {answer:?}"));
+            return keys;
+        };
+        keys.extend(page.keys);
+        after = page.next;
+        if after.is_none() {
+            return keys;
+        }
+    }
+}
+
+impl Workload for Creations {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        let sent = self.steps;
+        if world.healing || sent == BUCKETS * REQUESTS {
+            return;
+        }
+        let (bucket, step) = (format!("race-{}", sent / REQUESTS), sent % REQUESTS);
+        self.steps += 1;
+        // In `updates`, only the operator may create a Redis bucket.
+        if step.is_multiple_of(REQUESTS / 2) && !world.profile.updates {
+            self.race_for_database(world);
+        }
+        let (key, request) = if step < 2 || step == REQUESTS / 2 {
+            (String::new(), set_bucket(&bucket, self.properties()))
+        } else {
+            let key = format!("key-{sent}");
+            let (value, lifetime) = (Value::new(vec![b'v']), None);
+            let put = KeyWrite::new(
+                &bucket,
+                &key,
+                Action::Put(vec![NewValue { value, lifetime }]),
+            );
+            (key, write_one(put, Options::default()))
+        };
+        let node = self.rng.random_range(0..world.cluster.hosts.len());
+        let timeout_ms = draw_timeout_ms(&mut self.rng);
+        self.log.send(world, node, timeout_ms, key, bucket, request);
+        let gap_us = match step + 1 {
+            1 => 0,
+            REQUESTS => self.rng.random_range(0..3_000_000),
+            _ => world.delay() * self.rng.random_range(0..3),
+        };
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
+    }
+
+    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
+        self.log.answered(world.now, told.caller, &told.answer);
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToCompareTables
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let puts = self.log.sent.iter().filter(|sent| !sent.key.is_empty());
+        puts.map(|put| (put.op.clone(), put.key.clone())).collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if world.fault_log.disaster.is_some()
+            || !world.fault_log.losses.is_empty()
+            || !world.fault_log.lost_disks.is_empty()
+        {
+            return;
+        }
+        self.check_databases(world);
+        let Some(Answer::Status(status)) = world.ask_and_wait(Request::Status) else {
+            return world
+                .violations
+                .push("at rest, there is no status".to_owned());
+        };
+        let named = status.nodes.iter().flat_map(|node| &node.superseded);
+        let mut buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
+        buckets.retain(|bucket| !is_redis_database(bucket));
+        let named = named.filter(|name| buckets.contains(Superseded::bucket_of(name)));
+        let named = BTreeSet::from_iter(named);
+        let superseded = Vec::from_iter(named.iter().flat_map(|name| export(world, name)));
+        let current = Vec::from_iter(buckets.iter().flat_map(|name| export(world, name)));
+        for put in self
+            .log
+            .sent
+            .iter()
+            .filter(|s| s.is_done() && !s.key.is_empty())
+        {
+            if superseded.contains(&put.key) {
+                world.count("put in a superseded generation");
+            } else if !current.contains(&put.key) {
+                world.violations.push(format!(
+                    "the put of {} in {} was acknowledged, and is in no generation",
+                    put.key, put.op
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! An open-loop client that overloads the cluster, in the profile `overload`.
+//!
+//! - At five times the capacity, goodput stays up, and served requests stay fast.
+//! - Background work that can wait gets about one percent of the time meanwhile.
+//! - The cluster recovers by itself after the overload, and after a stall of one node. As in
+//!   every profile, no background work is left at the end.
+//!
+//! In `overload-faults`, random faults replace the stall, and end with the overload. Only the rule
+//! about recovery applies, because the faults may leave no capacity.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_node::{Caller, WorkClass};
+use quorate_protocol::{Action, Answer, Header, KeyWrite, Options, Value};
+use rand::Rng;
+
+use crate::profile::Profile;
+use crate::requests::write_one;
+use crate::world::World;
+use crate::world::actors::Workload;
+use crate::world::events::Event;
+use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+
+const CALLERS: u64 = 9 << CALLER_BITS;
+const BUCKET: &str = "flood";
+const KEYS: u64 = 300;
+/// The puts in a second that keep the CPUs of three nodes busy in the cost model. Each put is one
+/// request on each node, and has two acknowledgements.
+const CAPACITY: u64 = 3_000;
+/// The seconds with five times the capacity. All others have a quarter of it.
+const OVERLOAD: Range<usize> = 2..12;
+/// One node stalls during these seconds.
+const STALL: Range<usize> = 16..18;
+const SECONDS: usize = 23;
+/// A put counts as goodput if it succeeds within this time.
+const LATENCY_US_MAX: u64 = 200_000;
+/// The time of deferred background work, in thousandths of the time of the nodes.
+const DEFERRED_PERMILLE: Range<u64> = 5..15;
+
+#[derive(Default)]
+pub(crate) struct Flood {
+    sent_at: Vec<u64>,
+    /// For each second: the puts that were sent, and how many of them were goodput.
+    puts: [(u64, u64); SECONDS],
+    /// The time that deferrable work had got on all nodes, at the start of each second.
+    background: Vec<Duration>,
+}
+
+/// The time until the faults end, in microseconds.
+pub(crate) fn faults_us(profile: &Profile) -> u64 {
+    let seconds = if profile.faults {
+        OVERLOAD.end
+    } else {
+        SECONDS
+    };
+    seconds as u64 * 1_000_000
+}
+
+fn second_of(time_us: u64) -> usize {
+    (time_us / 1_000_000) as usize
+}
+
+impl Workload for Flood {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, _: usize) {
+        let second = second_of(world.now);
+        if second == SECONDS {
+            return;
+        }
+        let node = world.rng.random_range(0..world.cluster.hosts.len());
+        if second == self.background.len() {
+            let nodes = || {
+                world
+                    .cluster
+                    .hosts
+                    .iter()
+                    .filter_map(|host| host.node.as_ref())
+            };
+            let time_of = |class| nodes().map(move |node| node.background_time(class));
+            let classes = WorkClass::ALL.into_iter().map(|(class, _)| class);
+            let deferrable = classes.filter(|class| class.is_deferrable());
+            self.background.push(deferrable.flat_map(time_of).sum());
+            if second == STALL.start && !world.profile.faults {
+                world.pause(node, STALL.len() as u64 * 1_000_000);
+            }
+        }
+        // Each key has one coordinator. Otherwise the backlog of a stall would exceed the limit of
+        // siblings.
+        let key = format!("{node}/{}", world.rng.random_range(0..KEYS));
+        let put = KeyWrite::new(BUCKET, key, Action::put(Value::new("v".repeat(100))));
+        let caller = Caller(CALLERS + self.sent_at.len() as u64);
+        world.send_request(
+            0,
+            node,
+            caller,
+            Header::default(),
+            write_one(put, Options::default()),
+        );
+        self.sent_at.push(world.now);
+        self.puts[second].0 += 1;
+        let rate = if OVERLOAD.contains(&second) {
+            5 * CAPACITY
+        } else {
+            CAPACITY / 4
+        };
+        let gap_us = world.rng.random_range(0..=2_000_000 / rate);
+        world.schedule(gap_us, Event::Begin(CALLERS, 0));
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        let sent_at = self.sent_at[(answered.caller - CALLERS) as usize];
+        if matches!(answered.answer, Answer::Keys(_)) && world.now - sent_at <= LATENCY_US_MAX {
+            self.puts[second_of(sent_at)].1 += 1;
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        (0..3)
+            .map(|node| (BUCKET.to_owned(), format!("{node}/0")))
+            .collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let mut require = |holds: bool, what: &str| {
+            if !holds {
+                let puts = self.puts;
+                world
+                    .violations
+                    .push(format!("{what}; sent and served in each second: {puts:?}"));
+            }
+        };
+        let before_stall = (OVERLOAD.end + 2..STALL.start - 1).filter(|_| !world.profile.faults);
+        let mut calm = before_stall.chain(STALL.end + 3..SECONDS);
+        require(
+            calm.all(|at| self.puts[at].0 == self.puts[at].1),
+            "the cluster has not recovered",
+        );
+        if world.profile.faults {
+            return;
+        }
+        // The requests of the first moments are all admitted, and the next ones wait behind them.
+        let steady = OVERLOAD.start + 3..OVERLOAD.end;
+        let goodput: u64 = self.puts[steady.clone()].iter().map(|puts| puts.1).sum();
+        require(
+            goodput * 10 >= 6 * CAPACITY * steady.len() as u64,
+            "goodput has collapsed",
+        );
+        let time = self.background[steady.end] - self.background[steady.start];
+        let permille = time.as_millis() as u64 / (3 * steady.len() as u64);
+        require(
+            DEFERRED_PERMILLE.contains(&permille),
+            &format!("deferred work has got {permille} thousandths of the time"),
+        );
+    }
+}

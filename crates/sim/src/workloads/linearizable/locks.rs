@@ -1,0 +1,187 @@
+//! Clients that compete for one lock. They wait or only try, renew, release, and sometimes die.
+//!
+//! - No client is granted the lock while another one may still rely on its lease.
+//! - Fencing tokens rise from holder to holder.
+//! - At rest, dead holders and waiters delay a try-lock by at most one lease.
+
+use quorate_node::Event as NodeEvent;
+use quorate_protocol::{Action, KeyWrite, LockClient, LockOperation, LockOutcome, Write};
+use rand::seq::IndexedRandom;
+use rand_chacha::ChaCha12Rng;
+
+use super::*;
+use crate::profile::Mutant;
+use crate::random::stream;
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 15 << CALLER_BITS;
+const KEY: &str = "lock";
+const LEASE_MS: u32 = 1_000;
+const LEASE_US: u64 = LEASE_MS as u64 * 1_000;
+
+#[derive(Default)]
+struct Client {
+    /// The number of its earlier acquisitions.
+    turn: u32,
+    /// When its lease ends, if it has acquired the lock.
+    holds_until: Option<u64>,
+    /// The caller id of its request in flight, and when it sent that.
+    pending: Option<(u64, u64)>,
+}
+
+pub(crate) struct Locks {
+    rng: ChaCha12Rng,
+    clients: [Client; 3],
+    next_caller: u64,
+    last_token: u64,
+}
+
+fn request(operation: LockOperation) -> Request {
+    let bucket = bucket_of(BucketKind::Register);
+    Request::Write(Write::one(KeyWrite::new(
+        bucket,
+        KEY,
+        Action::Lock(operation),
+    )))
+}
+
+fn acquire(id: String, waits: bool) -> LockOperation {
+    let client = LockClient {
+        name: id.clone(),
+        id,
+        lease_ms: LEASE_MS,
+    };
+    LockOperation::Acquire { client, waits }
+}
+
+impl Locks {
+    /// Also lets `others` create the bucket of the lock.
+    pub(crate) fn beside(seed: u64, others: &mut LinearizableClients) -> Self {
+        others.missing.insert(bucket_of(BucketKind::Register), None);
+        Locks {
+            rng: stream(seed, 54),
+            clients: Default::default(),
+            next_caller: CALLERS,
+            last_token: 0,
+        }
+    }
+
+    /// Draws the next operation of a client. `None` if it dies, or has lost its lease.
+    fn draw_operation(&mut self, now: u64, number: usize) -> Option<LockOperation> {
+        let client = &mut self.clients[number];
+        let id = format!("{number}-{}", client.turn);
+        let last = match client.holds_until {
+            _ if self.rng.random_bool(0.05) => None,
+            None => return Some(acquire(id, number > 0)),
+            Some(until) if until <= now => None,
+            Some(_) if self.rng.random_bool(0.8) => return Some(LockOperation::Renew(id)),
+            Some(_) => Some(LockOperation::Release(id)),
+        };
+        (client.turn, client.holds_until) = (client.turn + 1, None);
+        last
+    }
+
+    /// Checks the result of a request whose lease would last `until` then.
+    fn on_outcome(&mut self, now: u64, number: usize, until: u64, outcome: &LockOutcome) -> bool {
+        let holds = |client: &Client| client.holds_until > Some(now);
+        match *outcome {
+            LockOutcome::Acquired { token } if until > now => {
+                let is_free = !self.clients.iter().any(holds);
+                self.clients[number].holds_until = Some(until);
+                std::mem::replace(&mut self.last_token, token) < token && is_free
+            }
+            LockOutcome::Done if holds(&self.clients[number]) => {
+                self.clients[number].holds_until = Some(until);
+                true
+            }
+            LockOutcome::NotHeld => !holds(&self.clients[number]),
+            _ => true,
+        }
+    }
+}
+
+impl Workload for Locks {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn start(&mut self, world: &mut World) {
+        for number in 0..self.clients.len() {
+            world.schedule(CREATE_US, Event::Begin(CALLERS, number));
+        }
+    }
+
+    fn begin(&mut self, world: &mut World, number: usize) {
+        if world.healing {
+            return;
+        }
+        let operation = self.draw_operation(world.now, number);
+        let Some(mut operation) = operation.filter(|_| !world.actors.needs(Need::TimeToCreate))
+        else {
+            return world.schedule(CREATE_US, Event::Begin(CALLERS, number));
+        };
+        if let LockOperation::Acquire { client, .. } = &mut operation
+            && world.profile.mutant == Some(Mutant::ProlongLeases)
+        {
+            client.lease_ms = 3_600_000;
+        }
+        self.next_caller += 1;
+        self.clients[number].pending = Some((self.next_caller, world.now));
+        let node = *world.client_nodes().choose(&mut self.rng).expect("a node");
+        let (caller, header) = (self.next_caller, within(LEASE_MS));
+        world.call(node, LEASE_US, caller, header, request(operation));
+    }
+
+    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
+        self.on_return(world, caller, Some(answer));
+    }
+
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        for number in 0..self.clients.len() {
+            let Some((_, sent_at)) = self.clients[number].pending.take_if(|it| it.0 == caller)
+            else {
+                continue;
+            };
+            if let Some(Answer::Lock(outcome)) = &answer {
+                if matches!(outcome, LockOutcome::Acquired { .. }) {
+                    world.count("lock acquired");
+                }
+                // Nodes reject a shorter lease, so the mutant's clients rely on a longer one.
+                let lease_us = match world.profile.mutant {
+                    Some(Mutant::ShortenLeases) => 2 * LEASE_US,
+                    _ => LEASE_US,
+                };
+                if !self.on_outcome(world.now, number, sent_at + lease_us, outcome) {
+                    let leases = self.clients.each_ref().map(|client| client.holds_until);
+                    world.violations.push(format!(
+                        "lock: client {number} gets {outcome:?} at {}; leases end at {leases:?}",
+                        world.now
+                    ));
+                }
+            }
+            let pause_us = self.rng.random_range(0..LEASE_US / 2);
+            world.schedule(pause_us, Event::Begin(CALLERS, number));
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        vec![(bucket_of(BucketKind::Register), KEY.to_owned())]
+    }
+
+    fn check(&mut self, world: &mut World) {
+        // Each new term restarts the leases, and the first attempt may begin one.
+        let terms = |world: &World| world.stats.events.get(&NodeEvent::BallotPrepared).copied();
+        for _ in 0..5 {
+            let before = terms(world);
+            world.run_for(LEASE_US);
+            match world.ask_and_wait(request(acquire("last".to_owned(), false))) {
+                Some(Answer::Lock(LockOutcome::Acquired { .. })) => return,
+                Some(Answer::Lock(_)) if terms(world) == before => break,
+                _ => {}
+            }
+        }
+        world
+            .violations
+            .push("lock: at rest, a try-lock fails after all leases".to_owned());
+    }
+}

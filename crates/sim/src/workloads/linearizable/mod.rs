@@ -1,0 +1,483 @@
+//! Clients of linearizable buckets. The `linearizable` profiles have only this workload, and
+//! `locks`. In `lifecycle`, it runs beside others, and that profile controls faults and layouts.
+//!
+//! The faults begin once the buckets exist. A few clients then work on two objects. They send their
+//! requests in bursts, and each fault happens during a burst, so that it interrupts a round.
+//!
+//! - The history of each object is linearizable, and its fencing tokens rise (`checker`).
+//! - No replica merges an entry that is not chosen (`proposals`).
+//! - No node sends a hint. At rest, all logs are empty.
+//! - While operators only restart nodes and change the layout, no request fails.
+//! - While one link is cut or a minority is down, a client that repeats its request at a running
+//!   node succeeds within three seconds.
+
+mod checker;
+mod locks;
+mod objects;
+mod outage;
+mod proposals;
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{
+    Answer, BucketId, BucketKind, Consistency, Message, PropertyChanges, ReplicaRequest, Request,
+};
+use rand::Rng;
+
+use self::checker::{Op, Status};
+pub(crate) use self::locks::Locks;
+use self::objects::{Object, Purpose, bucket_of};
+use self::outage::Outage;
+use self::proposals::Proposals;
+use super::{CREATE_US, is_failure_of_restart};
+use crate::clients::TIMEOUT_MS_MAX;
+use crate::history::Outcome;
+use crate::random::SharedRng;
+use crate::requests::{draw_timeout_ms, of_kind, patience_us, set_bucket, within};
+use crate::topology::region_of;
+use crate::world::World;
+use crate::world::actors::{Cue, Need, Observation, Workload};
+use crate::world::events::Event;
+use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 14 << CALLER_BITS;
+/// How long the clients work, in microseconds.
+const WORK_US: u64 = 10_000_000;
+/// The same in the profile `lifecycle`.
+const LIFECYCLE_WORK_US: u64 = 40_000_000;
+/// How often a paused client checks whether it can continue, in microseconds.
+const POLL_US: u64 = 10_000;
+/// The time between two bursts, in microseconds.
+const BURST_GAP_US: u64 = 250_000;
+/// The time in which a client must succeed in the profile `linearizable-cuts`.
+const RECOVERY_US_MAX: u64 = 3_000_000;
+/// The timeout of each request in that profile. On the slowest network, a request that moves the
+/// ownership takes more than half of it.
+const CUT_TIMEOUT_MS: u32 = 1_400;
+/// The same in the profile `linearizable-moves`.
+const MOVE_TIMEOUT_MS: u32 = 700;
+/// How often a client sends an increment with an operation id.
+const ATTEMPTS_MAX: u32 = 3;
+const CLIENTS: usize = 4;
+/// The client number of the operator, who creates the buckets and cues the faults.
+const OPERATOR: usize = CLIENTS;
+const GROUP_BY: &str = "/";
+
+/// What a client tries to get done. In the profile `linearizable-cuts`, it tries until it succeeds.
+#[derive(Clone, Copy)]
+struct Task {
+    /// The position of its object in [`LinearizableClients::current`].
+    slot: usize,
+    writes: bool,
+    /// The reservation of a script.
+    reservation: Option<u32>,
+    node: usize,
+    /// The epoch of the node when the task began. `None` if the node was down.
+    epoch: Option<u64>,
+    since: u64,
+}
+
+/// A request that waits for its answer.
+struct PendingRequest {
+    client: usize,
+    task: Task,
+    object: usize,
+    /// Its position in the history of the object.
+    id: usize,
+    request: Request,
+    attempts: u32,
+    /// Whether its node was being restarted when it was sent.
+    met_restart: bool,
+}
+
+/// The clients and the operator.
+pub(crate) struct LinearizableClients {
+    rng: SharedRng,
+    objects: Vec<Object>,
+    /// The objects on which the clients work now.
+    current: [usize; 2],
+    /// The task with which each client goes on, if it does not draw a new one.
+    tasks: [Option<Task>; CLIENTS],
+    pending: BTreeMap<u64, PendingRequest>,
+    next_caller: u64,
+    /// The buckets that do not exist yet, with the last answer to their creation.
+    missing: BTreeMap<String, Option<Answer>>,
+    /// The bucket of each creation, by caller id.
+    creations: BTreeMap<u64, String>,
+    /// When the clients end. `None` until they have begun.
+    ends_at: Option<u64>,
+    has_ended: bool,
+    has_sent_hint: bool,
+    /// The `n` of the buckets, unless it is the default.
+    copies: Option<u8>,
+    /// One for each of the current objects.
+    outages: [Outage; 2],
+    proposals: Proposals,
+}
+
+/// The time until the next burst, in microseconds.
+fn until_burst_us(world: &World) -> u64 {
+    BURST_GAP_US - world.now % BURST_GAP_US
+}
+
+fn creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
+    let all = world.profile.regions;
+    let names = (0..all).map(|node| region_of(node, all));
+    let names = names.filter(|name| {
+        world
+            .cluster
+            .first_layout
+            .regions()
+            .any(|first| first == *name)
+    });
+    let changes = PropertyChanges {
+        n,
+        consistency: Some(Consistency::Linearizable),
+        regions: (all > 1).then(|| names.map(str::to_owned).collect()),
+        group_by: (kind != BucketKind::Redis).then(|| GROUP_BY.to_owned()),
+        ..of_kind(kind)
+    };
+    set_bucket(bucket_of(kind), changes)
+}
+
+impl LinearizableClients {
+    pub(crate) fn new(mut rng: SharedRng) -> Self {
+        let objects = Vec::from_iter((0..2).map(|number| {
+            let purpose = Purpose::ALL[rng.random_range(0..Purpose::ALL.len())];
+            Object::new(purpose, number)
+        }));
+        let keys = objects.iter().flat_map(|object| &object.keys);
+        let missing = keys.map(|(bucket, _)| (bucket.clone(), None)).collect();
+        LinearizableClients {
+            rng,
+            objects,
+            current: [0, 1],
+            tasks: [None; CLIENTS],
+            pending: BTreeMap::new(),
+            next_caller: CALLERS,
+            missing,
+            creations: BTreeMap::new(),
+            ends_at: None,
+            has_ended: false,
+            has_sent_hint: false,
+            copies: None,
+            outages: Default::default(),
+            proposals: Proposals::default(),
+        }
+    }
+
+    fn new_caller(&mut self) -> u64 {
+        self.next_caller += 1;
+        self.next_caller
+    }
+
+    fn create_buckets(&mut self, world: &mut World) {
+        world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
+        for kind in BucketKind::ALL {
+            if self.missing.contains_key(&bucket_of(kind)) {
+                let (caller, request) = (self.new_caller(), creation(world, kind, self.copies));
+                self.creations.insert(caller, bucket_of(kind));
+                world.ask(0, caller, within(TIMEOUT_MS_MAX), request);
+            }
+        }
+    }
+
+    /// Starts the clients, and announces their bursts.
+    fn begin_work(&mut self, world: &mut World) {
+        let first_us = until_burst_us(world);
+        let work_us = if world.profile.lifecycle {
+            LIFECYCLE_WORK_US
+        } else {
+            WORK_US
+        };
+        self.ends_at = Some(world.now + work_us);
+        for client in 0..=OPERATOR {
+            world.schedule(first_us, Event::Begin(CALLERS, client));
+        }
+        world.publish(Observation::Cue(Cue::Ready {
+            delay_us: first_us,
+            gap_us: BURST_GAP_US,
+            bursts: work_us / BURST_GAP_US,
+        }));
+    }
+
+    fn draw_node(&mut self, world: &World) -> usize {
+        let nodes = world.client_nodes();
+        nodes[self.rng.random_range(0..nodes.len())]
+    }
+
+    fn draw_task(&mut self, world: &World) -> Task {
+        let slot = usize::from(self.rng.random_bool(0.3));
+        let purpose = self.objects[self.current[slot]].purpose;
+        let is_script = purpose.has_scripts() && self.rng.random_bool(0.25);
+        let node = self.draw_node(world);
+        Task {
+            slot,
+            writes: !is_script && self.rng.random_bool(0.6),
+            reservation: is_script.then(|| self.rng.random()),
+            node,
+            epoch: world.cluster.running_epoch(node),
+            since: world.now,
+        }
+    }
+
+    fn begin_request(&mut self, world: &mut World, client: usize) {
+        let task = self.tasks[client].take();
+        let task = task.unwrap_or_else(|| self.draw_task(world));
+        let last = &self.objects[self.current[task.slot]];
+        if last.is_full() || (last.is_voided && !world.cluster.has_lost_members()) {
+            let next = Object::new(last.purpose, self.objects.len());
+            self.current[task.slot] = self.objects.len();
+            self.objects.push(next);
+        }
+        let at = self.current[task.slot];
+        let object = &mut self.objects[at];
+        let mut op = Op {
+            node: task.node,
+            start: world.now,
+            ..Op::default()
+        };
+        let request = if task.writes {
+            object.draw_write(&mut self.rng, task.reservation, &mut op)
+        } else {
+            object.draw_read(&mut self.rng, task.reservation)
+        };
+        let pending = PendingRequest {
+            client,
+            task,
+            object: at,
+            id: object.history.len(),
+            request,
+            attempts: 1,
+            met_restart: world.fault_log.restarted == Some(task.node),
+        };
+        object.history.push(op);
+        world.count(REQUESTS_SENT);
+        self.send(world, pending);
+    }
+
+    fn send(&mut self, world: &mut World, pending: PendingRequest) {
+        let timeout_ms = if world.profile.restarts {
+            TIMEOUT_MS_MAX
+        } else if world.profile.cuts
+            || (world.profile.lifecycle && world.fault_log.calm_from <= world.now)
+        {
+            CUT_TIMEOUT_MS
+        } else if world.profile.moves {
+            MOVE_TIMEOUT_MS
+        } else {
+            draw_timeout_ms(&mut self.rng)
+        };
+        let (node, request) = (pending.task.node, pending.request.clone());
+        let (caller, header) = (self.new_caller(), within(timeout_ms));
+        world.call(node, patience_us(timeout_ms), caller, header, request);
+        self.pending.insert(caller, pending);
+    }
+
+    /// Checks that a request has not failed or taken too long, if the profile promises that.
+    fn check_liveness(&self, world: &mut World, pending: &PendingRequest, answer: Option<&Answer>) {
+        let Task { node, epoch, .. } = pending.task;
+        if epoch.is_none() || world.cluster.running_epoch(node) != epoch || world.healing {
+            return;
+        }
+        let is_restarted = pending.met_restart || world.fault_log.restarted == Some(node);
+        let has_failed = answer.is_none_or(is_failure_of_restart);
+        let since = pending.task.since.max(world.fault_log.cut_changed_at);
+        let why = if world.profile.restarts && !is_restarted && has_failed {
+            "has failed during an ownership transfer".to_owned()
+        } else if world.profile.cuts && world.now > since + RECOVERY_US_MAX {
+            format!("ends too late, because its client has tried since {since}")
+        } else {
+            return;
+        };
+        let why = format!("{} {why}, at {}: {answer:?}", pending.id, world.now);
+        let object = &self.objects[pending.object];
+        world.violations.push(object.violation(&why));
+    }
+
+    /// Ends a request with its answer, or without one if the client gives up.
+    fn end_request(
+        &mut self,
+        world: &mut World,
+        mut pending: PendingRequest,
+        answer: Option<Answer>,
+    ) {
+        self.check_liveness(world, &pending, answer.as_ref());
+        let (object, id) = (&mut self.objects[pending.object], pending.id);
+        object.history[id].end = world.now;
+        match answer {
+            Some(answer) if pending.attempts == 1 => {
+                if let Err(why) = object.record(id, &pending.request, answer)
+                    && !object.is_voided
+                {
+                    world.violations.push(object.violation(&why));
+                }
+            }
+            // Any attempt may have made the write. So a refusal proves nothing, and the token and
+            // the value may be from a later moment.
+            Some(answer) if Outcome::from(&answer) == Outcome::Ok => {
+                object.history[id].status = Status::Succeeded;
+                world.count("linearizable: retry");
+            }
+            _ => {}
+        }
+        let status = object.history[id].status;
+        if world.profile.lifecycle {
+            let has_failed = matches!(status, Status::Refused | Status::Unknown);
+            let error = has_failed.then_some(object.history[id].errors.as_str());
+            self.outages[pending.task.slot].note(world, pending.task.since, error);
+        }
+        let may_retry = world.profile.faults && !world.healing && pending.attempts < ATTEMPTS_MAX;
+        if may_retry
+            && object.history[id].is_pending_write()
+            && let Request::Write(write) = &pending.request
+            && let Some(retry) = write.retry(quorate_crdt::Operation::tolerates_duplicate)
+        {
+            object.history[id].errors.push_str(", sent again");
+            pending.request = Request::Write(retry);
+            pending.attempts += 1;
+            pending.task.node = self.draw_node(world);
+            return self.send(world, pending);
+        }
+        let name = match status {
+            Status::Succeeded => REQUESTS_SUCCEEDED,
+            Status::ConditionFailed => "linearizable: condition failed",
+            Status::Refused => "linearizable: refused",
+            Status::Unknown => "linearizable: unknown",
+        };
+        world.count(name);
+        self.plan_next(world, &pending, status);
+    }
+
+    /// Plans the next request of a client.
+    fn plan_next(&mut self, world: &mut World, last: &PendingRequest, status: Status) {
+        let task = last.task;
+        let has_failed = matches!(status, Status::Refused | Status::Unknown);
+        let is_running =
+            task.epoch.is_some() && world.cluster.running_epoch(task.node) == task.epoch;
+        let mut waits = has_failed || self.rng.random_bool(0.5);
+        if has_failed && world.profile.cuts && is_running {
+            self.tasks[last.client] = Some(task);
+        } else if !has_failed && !task.writes && task.reservation.is_some() {
+            waits = false;
+            self.tasks[last.client] = Some(Task {
+                writes: true,
+                since: world.now,
+                ..task
+            });
+        }
+        let pause_us = if waits { until_burst_us(world) } else { 0 };
+        let pause_us = pause_us + self.rng.random_range(1..1_000);
+        world.schedule(pause_us, Event::Begin(CALLERS, last.client));
+    }
+}
+
+impl Workload for LinearizableClients {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn start(&mut self, world: &mut World) {
+        if world.profile.lifecycle {
+            self.copies = self.rng.random_bool(0.4).then_some(1);
+        }
+        world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.fault_log.disaster.is_some() && world.cluster.has_lost_members() {
+            self.objects
+                .iter_mut()
+                .for_each(|object| object.is_voided = true);
+        }
+        self.has_ended |= world.healing || self.ends_at.is_some_and(|at| at <= world.now);
+        if self.has_ended {
+            return;
+        }
+        if client != OPERATOR && world.actors.needs(Need::IdleClients) {
+            world.schedule(POLL_US, Event::Begin(CALLERS, client));
+        } else if client != OPERATOR {
+            self.begin_request(world, client);
+        } else if !self.missing.is_empty() {
+            self.create_buckets(world);
+        } else if let Some(ends_at) = self.ends_at {
+            world.publish(Observation::Cue(Cue::Inject { ends_at }));
+        } else {
+            self.begin_work(world);
+        }
+    }
+
+    /// The client gets its answer at once, because shorter intervals make the check stricter.
+    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
+        let Some(bucket) = self.creations.remove(&caller) else {
+            return self.on_return(world, caller, Some(answer));
+        };
+        if matches!(answer, Answer::Bucket(_)) {
+            self.missing.remove(&bucket);
+        } else if let Some(last) = self.missing.get_mut(&bucket) {
+            *last = Some(answer);
+        }
+    }
+
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        if let Some(pending) = self.pending.remove(&caller) {
+            self.end_request(world, pending, answer);
+        }
+    }
+
+    fn observe(&mut self, _: &mut World, observation: Observation<'_>) {
+        self.has_ended |= matches!(observation, Observation::Cue(Cue::Deadline));
+        if let Observation::Sent { message, .. } = observation
+            && let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message
+        {
+            // A node without the bucket table may write to the generation before the creation.
+            let mut buckets = merge.changes.iter().map(|change| change.bucket);
+            let is_linearizable = |id: BucketId| {
+                let mut names = BucketKind::ALL.into_iter().map(bucket_of);
+                let first = id.with_generation(0);
+                id != first && names.any(|name| BucketId::new(&name, 0) == first)
+            };
+            self.has_sent_hint |= merge.hint_for.is_some() && buckets.any(is_linearizable);
+        }
+    }
+
+    fn on_delivery(&mut self, world: &mut World, from: usize, to: usize, message: &mut Message) {
+        if world.fault_log.disaster.is_none() {
+            self.proposals.check(world, from, to, message);
+        }
+        self.proposals.mutate(world, from, to, message);
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        match need {
+            Need::OneWrongClock | Need::FaultCues => true,
+            Need::TimeToDrain => !self.pending.is_empty(),
+            Need::TimeToCreate => self.ends_at.is_none(),
+            Need::TimeToWork => !self.has_ended,
+            _ => false,
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.objects.iter().flat_map(|object| &object.keys);
+        keys.cloned().collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if !self.missing.is_empty() {
+            let why = format!("buckets cannot be created: {:?}", self.missing);
+            return world.violations.push(why);
+        }
+        if self.has_sent_hint {
+            let why = "a node has sent a hint for a linearizable bucket".to_owned();
+            world.violations.push(why);
+        }
+        for object in &mut self.objects {
+            if let Err(why) = object.check_at_rest(world) {
+                world.violations.push(object.violation(&why));
+            }
+        }
+    }
+}

@@ -1,0 +1,472 @@
+//! The objects on which the clients work: their requests, and the states that answers show.
+//!
+//! An object is one key, or two keys of a group that all writes change together. Each write stores
+//! its [`bit`] as a number, so that the sum of the numbers in a value is the state.
+
+use bytes::Bytes;
+use quorate_crdt::redis::{RedisValue, Reply};
+use quorate_crdt::{Bound, Operation, Value};
+use quorate_protocol::{
+    Action, Change, Condition, Get, KeyAnswer, KeyContent, KeyWrite, Lifetime, NewValue, Options,
+    Quorum, Refusal, Write,
+};
+
+use super::checker::{self, Effect, Op, Precondition, Status, bit};
+use super::*;
+use crate::workloads::redis::{command, write_to};
+
+/// The number of requests after which clients take a new object. The reads at rest come on top.
+const REQUESTS_MAX: usize = 56;
+/// The same for writes with unknown outcomes. Each of them can double the time of the check.
+const PENDING_MAX: usize = 12;
+/// The time to live of a lease, in milliseconds. Nodes allow no shorter one.
+const LEASE_MS: u64 = 1_000;
+/// How often the read at rest is tried.
+const READS_AT_REST_MAX: usize = 3;
+
+/// What clients do with an object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    /// Blind puts, compare-and-set, create-if-absent and deletes.
+    Register,
+    Lww,
+    /// The same, with values that expire.
+    Lease,
+    /// Increments, also with a bound and with an operation id.
+    Counter,
+    Set,
+    /// Each write changes two fields.
+    Map,
+    /// Each write changes a set and a counter.
+    Batch,
+    /// `INCRBY`, also by scripts.
+    RedisNumber,
+    /// `APPEND` to two keys of a hash tag, also by scripts.
+    RedisLog,
+    /// `SETNX`, `SET` and `DEL`.
+    RedisLock,
+}
+
+impl Purpose {
+    pub(super) const ALL: [Purpose; 10] = [
+        Purpose::Register,
+        Purpose::Lww,
+        Purpose::Lease,
+        Purpose::Counter,
+        Purpose::Set,
+        Purpose::Map,
+        Purpose::Batch,
+        Purpose::RedisNumber,
+        Purpose::RedisLog,
+        Purpose::RedisLock,
+    ];
+
+    /// The kind of each key.
+    pub(super) fn kinds(self) -> &'static [BucketKind] {
+        match self {
+            Purpose::Register | Purpose::Lease => &[BucketKind::Register],
+            Purpose::Lww => &[BucketKind::Lww],
+            Purpose::Counter => &[BucketKind::Counter],
+            Purpose::Set => &[BucketKind::Set],
+            Purpose::Map => &[BucketKind::Map],
+            Purpose::Batch => &[BucketKind::Set, BucketKind::Counter],
+            Purpose::RedisNumber | Purpose::RedisLock => &[BucketKind::Redis],
+            Purpose::RedisLog => &[BucketKind::Redis, BucketKind::Redis],
+        }
+    }
+
+    /// Whether clients run scripts, which read and then write on a condition.
+    pub(super) fn has_scripts(self) -> bool {
+        matches!(self, Purpose::RedisNumber | Purpose::RedisLog)
+    }
+
+    fn is_redis(self) -> bool {
+        self.kinds()[0] == BucketKind::Redis
+    }
+}
+
+/// The name of a bucket. Other checks expect that it ends with the kind.
+pub(super) fn bucket_of(kind: BucketKind) -> String {
+    format!("linearizable-{}", kind.name())
+}
+
+/// A state that some client has seen, with the context of the object's first key.
+#[derive(Clone, Default)]
+struct ObservedState {
+    state: u64,
+    context: Bytes,
+}
+
+/// An object and its history.
+pub(super) struct Object {
+    pub(super) purpose: Purpose,
+    /// The buckets and the keys.
+    pub(super) keys: Vec<(String, String)>,
+    pub(super) history: Vec<Op>,
+    /// Whether a forced change has voided its guarantees. It must only become readable again.
+    pub(super) is_voided: bool,
+    /// All clients share these, so that their conditions compete. The latest is last.
+    seen: Vec<ObservedState>,
+}
+
+/// The sum of the numbers in a text with commas.
+fn state_in_text(text: &[u8]) -> Option<u64> {
+    let parts = str::from_utf8(text).ok()?.split(',');
+    let numbers = parts.filter(|part| !part.is_empty());
+    numbers.map(|part| part.parse::<u64>().ok()).sum()
+}
+
+/// The state that all parts of an object show. `None` if they differ, or if one is invalid.
+fn common_state(mut states: impl Iterator<Item = Option<u64>>) -> Option<u64> {
+    let first = states.next()??;
+    states.all(|state| state == Some(first)).then_some(first)
+}
+
+fn state_in_value(value: &Value) -> Option<u64> {
+    match value {
+        Value::Counter(total) => u64::try_from(*total).ok(),
+        Value::Set(elements) => elements.iter().map(|e| state_in_text(e.as_bytes())).sum(),
+        Value::Map(fields) if fields.len() == 2 => {
+            common_state(fields.values().map(state_in_value))
+        }
+        Value::Redis(RedisValue::String(text)) => state_in_text(text),
+        _ => None,
+    }
+}
+
+/// The state that an answer shows. `None` if it has siblings, or a value that no client wrote.
+fn state_in_answer(answer: &KeyAnswer) -> Option<u64> {
+    match answer {
+        KeyAnswer::Absent => Some(0),
+        KeyAnswer::Found(KeyContent::Values { siblings, .. }) => match &siblings[..] {
+            [only] => state_in_text(&only.value.data),
+            _ => None,
+        },
+        KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+            state_in_value(&Value::decode(&crdt.value).ok()?)
+        }
+        // The last command is always `GET`.
+        KeyAnswer::Replies(replies) => match Reply::decode(replies).ok()?.last()? {
+            Reply::Nil => Some(0),
+            Reply::Bulk(text) => state_in_text(text),
+            _ => None,
+        },
+        KeyAnswer::Written { .. } => None,
+    }
+}
+
+fn add_to_set(number: u64) -> Operation {
+    Operation::Change {
+        add: vec![number.to_string()],
+        remove: Vec::new(),
+    }
+}
+
+impl Object {
+    pub(super) fn new(purpose: Purpose, number: usize) -> Self {
+        let keys = purpose.kinds().iter().enumerate().map(|(at, kind)| {
+            let key = if purpose.is_redis() {
+                format!("{{{purpose:?}-{number}}}:{at}")
+            } else {
+                format!("{purpose:?}-{number}{GROUP_BY}{at}")
+            };
+            (bucket_of(*kind), key)
+        });
+        Object {
+            purpose,
+            keys: keys.collect(),
+            history: Vec::new(),
+            is_voided: false,
+            seen: vec![ObservedState::default()],
+        }
+    }
+
+    /// Whether clients must go on with a new object.
+    pub(super) fn is_full(&self) -> bool {
+        let pending = self.history.iter().filter(|op| op.is_pending_write());
+        self.history.len() >= REQUESTS_MAX || pending.count() >= PENDING_MAX
+    }
+
+    /// Draws a read. With a reservation, it is the first request of a script.
+    pub(super) fn draw_read(&self, rng: &mut SharedRng, reservation: Option<u32>) -> Request {
+        let mut at = rng.random_range(0..self.keys.len());
+        let mut commands = None;
+        if reservation.is_some() {
+            at = 0;
+        } else if self.purpose.is_redis() && rng.random_bool(0.3) {
+            // The frontend reads several keys by a write whose commands only read.
+            let keys = self.keys.iter();
+            let keys = keys.map(|(bucket, key)| write_to(bucket, key, &[command("GET")]));
+            return Request::Write(Write {
+                keys: keys.collect(),
+                options: Options::default(),
+            });
+        } else if self.purpose.is_redis() && rng.random_bool(0.5) {
+            commands = Some(vec![command("GET").encode()]);
+        }
+        let options = Options {
+            before_write: reservation.is_some(),
+            reservation,
+            // A linearizable bucket ignores this.
+            r: rng.random_bool(0.2).then_some(Quorum::Count(1)),
+            ..Options::default()
+        };
+        let (bucket, key) = &self.keys[at];
+        Request::Get(Get {
+            commands,
+            ..Get::new(bucket, key, options)
+        })
+    }
+
+    /// Draws the next request of the history as a write, and describes it in `op`. With a
+    /// reservation, it is the last request of a script.
+    pub(super) fn draw_write(
+        &self,
+        rng: &mut SharedRng,
+        reservation: Option<u32>,
+        op: &mut Op,
+    ) -> Request {
+        let age = usize::from(rng.random_bool(0.15));
+        let seen = &self.seen[self.seen.len().saturating_sub(1 + age)];
+        let is_conditional = reservation.is_some() || rng.random_bool(0.5);
+        let seen = is_conditional.then_some(seen);
+        let keys = match self.purpose {
+            // Most clients wait until the lease has expired.
+            Purpose::Lease if rng.random_bool(0.9) => {
+                vec![self.put(rng, Some(&ObservedState::default()), op)]
+            }
+            Purpose::Register | Purpose::Lww | Purpose::Lease => vec![self.put(rng, seen, op)],
+            Purpose::RedisLock => vec![self.lock(rng, op)],
+            Purpose::Counter => vec![self.increment(rng, seen, op)],
+            Purpose::Map => self.add(None, op),
+            _ => self.add(seen, op),
+        };
+        let may_show = matches!(op.effect, Effect::Add | Effect::Put) && !self.purpose.is_redis();
+        let options = Options {
+            return_body: may_show && rng.random_bool(0.7),
+            reservation,
+            // A linearizable bucket ignores this.
+            w: rng.random_bool(0.2).then_some(Quorum::Count(1)),
+            ..Options::default()
+        };
+        Request::Write(Write { keys, options })
+    }
+
+    /// The number that the next request writes.
+    fn next_bit(&self) -> u64 {
+        bit(self.history.len())
+    }
+
+    fn write_first(&self, action: Action) -> KeyWrite {
+        let (bucket, key) = &self.keys[0];
+        KeyWrite::new(bucket, key, action)
+    }
+
+    /// A put or a delete of a whole value, on condition that the key has what was `seen`.
+    fn put(&self, rng: &mut SharedRng, seen: Option<&ObservedState>, op: &mut Op) -> KeyWrite {
+        // The comma hides the value from the checks of expiry times, which allow no time for
+        // rounds of Paxos.
+        let value = quorate_protocol::Value::new(format!(",{}", self.next_bit()));
+        let creates = seen.is_some_and(|seen| seen.state == 0);
+        let (effect, action) = if !creates && rng.random_bool(0.2) {
+            (Effect::Delete, Action::Delete)
+        } else if self.purpose == Purpose::Lease {
+            let lifetime = Some(Lifetime::Ms(LEASE_MS));
+            let values = vec![NewValue { value, lifetime }];
+            (Effect::PutWithTtl, Action::Put(values))
+        } else {
+            (Effect::Put, Action::put(value))
+        };
+        op.effect = effect;
+        let mut write = self.write_first(action);
+        if let Some(seen) = seen {
+            op.precondition = Precondition::Is(seen.state);
+            if creates {
+                write.condition = Some(Condition::Absent);
+            } else {
+                // The context alone is a condition, too (rule L6).
+                write.context = Some(seen.context.clone());
+                write.condition = rng.random_bool(0.5).then_some(Condition::Unchanged);
+            }
+        }
+        write
+    }
+
+    fn lock(&self, rng: &mut SharedRng, op: &mut Op) -> KeyWrite {
+        let number = self.next_bit();
+        op.effect = Effect::Put;
+        let line = match rng.random_range(0..6) {
+            0 => format!("SET {number}"),
+            1 | 2 => {
+                op.effect = Effect::Delete;
+                "DEL".to_owned()
+            }
+            _ => {
+                op.precondition = Precondition::Is(0);
+                format!("SETNX {number}")
+            }
+        };
+        let (bucket, key) = &self.keys[0];
+        write_to(bucket, key, &[command(&line), command("GET")])
+    }
+
+    /// An increment. Its bound allows no greater total than what was `seen`.
+    fn increment(
+        &self,
+        rng: &mut SharedRng,
+        seen: Option<&ObservedState>,
+        op: &mut Op,
+    ) -> KeyWrite {
+        let by = self.next_bit() as i64;
+        op.effect = Effect::Add;
+        let operation = match seen {
+            Some(seen) => {
+                op.precondition = Precondition::AtMost(seen.state);
+                let bound = Bound::Max(seen.state as i64 + by);
+                Operation::BoundedIncrement { by, bound }
+            }
+            None => Operation::Increment(by),
+        };
+        self.write_first(Action::Change(Change {
+            operations: vec![operation.encode()],
+            op_id: rng.random_bool(0.5).then(|| format!("operation {by}")),
+            ..Change::default()
+        }))
+    }
+
+    /// An addition to all keys, on condition that the first one has what was `seen`.
+    fn add(&self, seen: Option<&ObservedState>, op: &mut Op) -> Vec<KeyWrite> {
+        let number = self.next_bit();
+        let increment = || Operation::Increment(number as i64);
+        let operations = |kind: BucketKind| match kind {
+            BucketKind::Set => vec![add_to_set(number)],
+            BucketKind::Map => {
+                let fields = [
+                    ("all_set", add_to_set(number)),
+                    ("sum_counter", increment()),
+                ];
+                let fields = fields.map(|(name, change)| (name.parse().expect("a field"), change));
+                vec![Operation::Update {
+                    update: fields.into(),
+                    remove: Vec::new(),
+                }]
+            }
+            BucketKind::Redis if self.purpose == Purpose::RedisLog => {
+                vec![command(&format!("APPEND ,{number}")), command("GET")]
+            }
+            BucketKind::Redis => vec![command(&format!("INCRBY {number}")), command("GET")],
+            _ => vec![increment()],
+        };
+        let keys = self.keys.iter().zip(self.purpose.kinds());
+        let keys = keys.map(|((bucket, key), kind)| write_to(bucket, key, &operations(*kind)));
+        let mut keys: Vec<KeyWrite> = keys.collect();
+        op.effect = Effect::Add;
+        if let Some(seen) = seen {
+            op.precondition = Precondition::Is(seen.state);
+            keys[0].condition = Some(Condition::Unchanged);
+            keys[0].context = Some(seen.context.clone());
+        }
+        keys
+    }
+
+    /// Records the answer to the first attempt of a request.
+    ///
+    /// # Errors
+    /// A sentence, if no state of the object can explain the answer.
+    pub(super) fn record(
+        &mut self,
+        id: usize,
+        request: &Request,
+        answer: Answer,
+    ) -> Result<(), String> {
+        let op = &mut self.history[id];
+        let (keys, token) = match answer.split_token() {
+            (Answer::Keys(keys), token) => (keys, token),
+            (Answer::Refused(Refusal::ConditionFailed(_)), _) => {
+                op.status = Status::ConditionFailed;
+                return Ok(());
+            }
+            (Answer::Refused(Refusal::Malformed(why)), _) => {
+                return Err(format!("{id} is malformed: {why}"));
+            }
+            (error, _) => {
+                if Outcome::from(&error) == Outcome::Fail {
+                    op.status = Status::Refused;
+                }
+                op.errors = format!(", {error:?}");
+                return Ok(());
+            }
+        };
+        op.status = Status::Succeeded;
+        // The commands of a conditional write have no other reply than OK.
+        let only_ok = KeyAnswer::Replies(Reply::encode(&[Reply::ok()]));
+        let has_body =
+            |key: &&KeyAnswer| !matches!(key, KeyAnswer::Written { .. }) && **key != only_ok;
+        if keys.iter().any(|key| has_body(&key)) {
+            op.shown = common_state(keys.iter().filter(has_body).map(state_in_answer));
+            if op.shown.is_none() {
+                return Err(format!(
+                    "{id} shows siblings, or parts of a write: {keys:?}"
+                ));
+            }
+        }
+        let is_setnx = self.purpose == Purpose::RedisLock && op.precondition != Precondition::Any;
+        if is_setnx && op.shown != Some(bit(id)) {
+            op.status = Status::ConditionFailed;
+            return Ok(());
+        }
+        // A blind delete may have found nothing to remove.
+        let may_do_nothing = op.effect == Effect::Delete && op.is_blind();
+        if op.effect != Effect::Read && !may_do_nothing {
+            op.token = Some(token.ok_or_else(|| format!("{id} has no fencing token"))?);
+        }
+        let state = match op.effect {
+            Effect::Put | Effect::PutWithTtl => Some(bit(id)),
+            Effect::Delete => Some(0),
+            Effect::Read | Effect::Add => op.shown,
+        };
+        let is_first_key = request.target().map(|(_, key)| key) == Some(self.keys[0].1.as_str());
+        if let (Some(state), Some(first)) = (state, keys.first())
+            && is_first_key
+            && (state == 0 || !first.context().is_empty())
+        {
+            let context = first.context().clone();
+            self.seen.push(ObservedState { state, context });
+        }
+        Ok(())
+    }
+
+    /// Reads each key once more, and checks the whole history.
+    ///
+    /// # Errors
+    /// A sentence about the first violation.
+    pub(super) fn check_at_rest(&mut self, world: &mut World) -> Result<(), String> {
+        for (bucket, key) in self.keys.clone() {
+            let request = Request::Get(Get::new(bucket, key, Options::default()));
+            let (id, start) = (self.history.len(), world.now);
+            let mut answers = (0..READS_AT_REST_MAX).map(|_| world.ask_and_wait(request.clone()));
+            let answer = answers.find(|answer| matches!(answer, Some(Answer::Keys(_))));
+            let answer = answer.flatten().ok_or("at rest, all reads fail")?;
+            if self.is_voided {
+                return Ok(());
+            }
+            self.history.push(Op {
+                start,
+                end: world.now,
+                ..Op::default()
+            });
+            self.record(id, &request, answer)?;
+            if self.purpose == Purpose::Lease && self.history[id].shown != Some(0) {
+                return Err("at rest, it has not expired".to_owned());
+            }
+        }
+        checker::check(&self.history)
+    }
+
+    /// The message for a violation, with the history.
+    pub(super) fn violation(&self, why: &str) -> String {
+        let (bucket, key) = &self.keys[0];
+        let history = checker::describe(&self.history);
+        format!("key {bucket}/{key}: {why}{history}")
+    }
+}

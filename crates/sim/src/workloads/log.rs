@@ -1,0 +1,102 @@
+//! The request log of an open-loop client.
+
+use quorate_protocol::{Answer, Header, Request};
+
+use crate::history::Outcome;
+use crate::requests::{patience_us, within};
+use crate::world::World;
+
+/// A request of a client that does not wait for answers. `op` says what it does.
+#[derive(Debug)]
+pub(crate) struct LoggedRequest<T> {
+    /// Empty if the request creates a bucket.
+    pub(super) key: String,
+    pub(super) op: T,
+    pub(super) start: u64,
+    /// The latest time at which a node may have made the write.
+    pub(super) end: u64,
+    pub(super) outcome: Outcome,
+}
+
+/// The requests of such a client. The position of a request is its number.
+pub(crate) struct Log<T> {
+    callers: u64,
+    pub(super) sent: Vec<LoggedRequest<T>>,
+}
+
+impl<T> Log<T> {
+    pub(super) fn new(callers: u64) -> Self {
+        let sent = Vec::new();
+        Log { callers, sent }
+    }
+
+    /// Sends a request to a node, and records it. Returns its latest end.
+    pub(super) fn send(
+        &mut self,
+        world: &mut World,
+        node: usize,
+        timeout_ms: u32,
+        key: String,
+        op: T,
+        request: Request,
+    ) -> u64 {
+        self.send_with(world, node, within(timeout_ms), key, op, request)
+    }
+
+    /// Like [`Log::send`], with a header that has the timeout.
+    pub(super) fn send_with(
+        &mut self,
+        world: &mut World,
+        node: usize,
+        header: Header,
+        key: String,
+        op: T,
+        request: Request,
+    ) -> u64 {
+        let caller = self.callers + self.sent.len() as u64;
+        let end = world.now + patience_us(header.timeout_ms) + 2 * world.scope.late_us;
+        self.sent.push(LoggedRequest {
+            key,
+            op,
+            start: world.now,
+            end,
+            outcome: match world.cluster.running_epoch(node) {
+                Some(_) => Outcome::Unknown,
+                None => Outcome::Fail,
+            },
+        });
+        world.ask(node, caller, header, request);
+        end
+    }
+
+    /// Records the outcome of a request, and returns the request.
+    pub(super) fn answered(
+        &mut self,
+        now: u64,
+        caller: u64,
+        answer: &Answer,
+    ) -> &mut LoggedRequest<T> {
+        let sent = &mut self.sent[(caller - self.callers) as usize];
+        sent.outcome = answer.into();
+        if sent.outcome != Outcome::Unknown {
+            sent.end = now;
+        }
+        sent
+    }
+
+    /// The requests on a key that may have changed it.
+    pub(super) fn on<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a LoggedRequest<T>> {
+        let sent = self.sent.iter();
+        sent.filter(move |sent| sent.key == key && sent.outcome != Outcome::Fail)
+    }
+
+    pub(super) fn count(&self, outcome: Outcome) -> u64 {
+        self.sent.iter().filter(|s| s.outcome == outcome).count() as u64
+    }
+}
+
+impl<T> LoggedRequest<T> {
+    pub(super) fn is_done(&self) -> bool {
+        self.outcome == Outcome::Ok
+    }
+}

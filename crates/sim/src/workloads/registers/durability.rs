@@ -1,0 +1,278 @@
+//! Checks that an acknowledged write is on as many disks as its quorum requires.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_causal::{ContextKey, Dot, DotSet, Reader, Record};
+use quorate_protocol::{Answer, BucketId, KeyAnswer, Quorum};
+use quorate_ring::{NodeId, Partition};
+
+use super::quorum_replicas;
+use crate::clients::{BUCKET, Client, Mix};
+use crate::formats::value_ids;
+use crate::history::{Kind, Operation};
+use crate::losses::Loss;
+use crate::workloads::may_have_expired;
+use crate::world::World;
+use crate::world::cluster::SECRET;
+
+pub(crate) struct DurabilityChecker<'a> {
+    pub(super) mix: &'a Mix,
+    pub(super) history: &'a [Operation],
+    /// Whether a client has begun to drop the bucket.
+    pub(super) has_drops: bool,
+}
+
+impl DurabilityChecker<'_> {
+    /// Checks an acknowledged write at the moment of the answer. It must be on the disks of as many
+    /// replicas as its client asked for, on as many machines. Each of these replicas must have the
+    /// written value, or a tombstone for it, and tombstones for the values that the client had
+    /// seen. Clients alone would rarely notice that a copy was counted too early. The copy usually
+    /// reaches the disk a moment later, and the power would have to fail in between.
+    ///
+    /// Of a batch, each write is checked by itself. A fallback may have handed over some of its
+    /// hints already.
+    pub(super) fn check_copies(
+        &self,
+        world: &mut World,
+        client: &Client,
+        id: u64,
+        answer: &Answer,
+    ) {
+        let Some(op) = client.busy.as_ref().filter(|op| op.id == id) else {
+            return;
+        };
+        let Answer::Keys(answers) = answer else {
+            return;
+        };
+        let operations: Vec<Operation> = [op].into_iter().chain(&client.batch).cloned().collect();
+        for (op, answer) in operations.iter().zip(answers) {
+            if let Some(holders) = self.holders_of(world, op, answer) {
+                self.check_holders(world, op, &holders);
+            }
+        }
+    }
+
+    /// The nodes that have an acknowledged write on disk, as a primary or as a hint. `None` if the
+    /// disks do not show it.
+    fn holders_of(
+        &self,
+        world: &mut World,
+        op: &Operation,
+        answer: &KeyAnswer,
+    ) -> Option<Vec<usize>> {
+        let id = op.id;
+        // The context of the written values. `None` if only removals are checked.
+        let written = match (&op.kind, answer) {
+            (Kind::Put, KeyAnswer::Written { context }) => {
+                let secret = ContextKey::new(&SECRET);
+                let open = |generation| {
+                    let bucket = BucketId::new(BUCKET, generation).0;
+                    let body = secret.open(bucket, op.key.as_bytes(), context).ok()?;
+                    // The encoding begins with the format, and then has the dots.
+                    Reader::new(body.get(1..)?).dots().ok()
+                };
+                // The context belongs to some generation of the bucket.
+                let latest = latest_generation(world);
+                let opened = world
+                    .cluster
+                    .possible_generations(BUCKET)
+                    .find_map(|generation| Some((generation, open(generation)?)));
+                match opened {
+                    // Nodes may have deleted the data of a dropped generation. Or the nodes that
+                    // know of a later generation may be down.
+                    Some((generation, _)) if generation != latest => return None,
+                    Some((_, written)) => Some(written),
+                    None => {
+                        world.violations.push(format!(
+                            "put {id} was answered with a context that does not open"
+                        ));
+                        return None;
+                    }
+                }
+            }
+            // The context in this answer also covers other values of the key, which may have fewer
+            // copies. So only the removals are checked.
+            (Kind::Put | Kind::Delete, _) => None,
+            _ => return None,
+        };
+        // Under `durability = "os"`, a copy need not be on disk. If a record was corrupted or lost,
+        // it differs from what was written.
+        let is_lost = |loss: &Loss| loss.key.as_ref().is_none_or(|key| *key == op.key);
+        // If the clock of a vnode was corrupted, the disk does not show which values were removed.
+        if world.faults.os_durability
+            || !world.fault_log.lost_disks.is_empty()
+            || world.fault_log.losses.iter().any(is_lost)
+        {
+            return None;
+        }
+        // If the value may have expired by now, it need not be on disk.
+        let may_be_gone =
+            |(absent, _)| absent <= world.now || !world.fault_log.clocks_jumped.is_empty();
+        if op.ends.is_some_and(may_be_gone) {
+            return None;
+        }
+        let key = op.key.clone();
+        let mut seen = op.seen.clone().unwrap_or_default();
+        // If the write read first, it must have found these puts. So their values are removed now,
+        // by this write or by an earlier one.
+        if op.reads_first() {
+            let puts = self.history.iter().filter(|put| {
+                let must_be_found = put.is_met_by(op, op.end, quorum_replicas(world, self.mix));
+                put.kind == Kind::Put
+                    && put.key == op.key
+                    && put.acknowledged()
+                    && put.end < op.start
+                    && must_be_found
+            });
+            seen.extend(puts.map(|put| put.id));
+        }
+        // If a value was seen in one generation of the bucket, it need not be removed from the
+        // next.
+        if self.has_drops {
+            seen.clear();
+        }
+        // The dots that must be removed, and whether each value may have expired by now.
+        let mut removed: Vec<(Dot, bool)> = Vec::new();
+        for (dot, (at, payload, expires)) in world.sent_values.dots() {
+            let was_seen = value_ids([payload])
+                .iter()
+                .any(|value| seen.contains(value));
+            if was_seen && at == key.as_bytes() {
+                removed.push((*dot, expires.is_some_and(|e| may_have_expired(world, e))));
+            }
+        }
+        let replicas = world.cluster.replicas_of(&key);
+        let generation = latest_generation(world);
+        let nodes = 0..world.cluster.hosts.len();
+        let on_disks: Vec<_> = nodes
+            .map(|node| {
+                (world.cluster.hosts[node].epoch > 0)
+                    .then(|| on_disk(world, node, generation, &key))?
+            })
+            .collect();
+        // The context also has the counters before each written value that belong to other keys.
+        // The last one is a written value, and so is each one that was sent.
+        let written = written.map(|written: DotSet| {
+            let last = written.iter().filter_map(|(actor, counters)| {
+                let counter = counters.max()?;
+                Some(Dot { actor, counter })
+            });
+            let is_written = |dot: &Dot, at: &Bytes| at == key.as_bytes() && written.contains(*dot);
+            let sent = world.sent_values.dots().iter();
+            let sent = sent.filter(|(dot, (at, ..))| is_written(dot, at));
+            last.chain(sent.map(|(dot, _)| *dot)).collect::<Vec<Dot>>()
+        });
+        let is_live = |record: &Record, dot: Dot| record.live().iter().any(|s| s.range.dot == dot);
+        // If the clock contains a dot, but its value is not there, the value was removed and its
+        // tombstone was garbage-collected.
+        let is_removed = |(record, seen): &(Record, DotSet), dot: Dot| {
+            record.tombstones().contains(dot) || (seen.contains(dot) && !is_live(record, dot))
+        };
+        // A hint on a fallback need not contain a removal that all primaries know of. Replicas that
+        // a later layout has added may not know of a removal whose tombstone was garbage-collected
+        // before. It is enough if they do not have the value.
+        let partition = world
+            .cluster
+            .settled_layout
+            .partition_of(BUCKET, key.as_bytes());
+        let first = world.cluster.layouts().into_iter().next();
+        let first_replicas = first.as_ref().map_or_else(Vec::new, |first| {
+            world.cluster.replicas_in(first, partition)
+        });
+        let is_removed_from_all = |dot: Dot| {
+            replicas.iter().all(|replica| {
+                let has_not = |on: &(Record, DotSet)| {
+                    !first_replicas.contains(replica) && !is_live(&on.0, dot)
+                };
+                on_disks[*replica]
+                    .as_ref()
+                    .is_some_and(|on| is_removed(on, dot) || has_not(on))
+            })
+        };
+        let holds = |on: &(Record, DotSet)| {
+            let is_removed = |dot: Dot| is_removed(on, dot) || is_removed_from_all(dot);
+            // If a value has expired, the write need not have removed it, because no node shows it
+            // any more.
+            let is_gone = |(dot, expired): &(Dot, bool)| *expired || is_removed(*dot);
+            let has = |dot: &Dot| is_live(&on.0, *dot) || is_removed(*dot);
+            written.iter().flatten().all(has) && removed.iter().all(is_gone)
+        };
+        let has = |node: &usize| on_disks[*node].as_ref().is_some_and(holds);
+        Some((0..world.cluster.hosts.len()).filter(has).collect())
+    }
+
+    /// Checks that so many nodes have an acknowledged write on disk as its client asked for. Hints
+    /// on fallbacks also count as copies.
+    fn check_holders(&self, world: &mut World, op: &Operation, holders: &[usize]) {
+        let (key, id) = (&op.key, op.id);
+        let (w, pw) = (
+            self.copies_for(world, op.quorum.0),
+            self.copies_for(world, op.strict.0),
+        );
+        let replicas = world.cluster.replicas_of(key);
+        let first = world.cluster.layouts().into_iter().next();
+        let members = first.iter().flat_map(|first| first.nodes());
+        let members: BTreeSet<NodeId> = members.map(|node| node.id).collect();
+        let primaries = holders
+            .iter()
+            .filter(|node| replicas.contains(node))
+            .count();
+        // Copies on the same machine count as one, because one failure could destroy them. But no
+        // layout names the machine of a node that is about to join. Such a node stores a hint if it
+        // reaches no primary.
+        let is_member = |node: &&usize| members.contains(&NodeId(**node as u64));
+        let (members, others): (Vec<_>, Vec<_>) = holders.iter().partition(is_member);
+        let copies = world.cluster.machines_of(members) + others.len();
+        if copies < w || primaries < pw {
+            world.violations.push(format!(
+                "key {key}: operation {id} (w={w}, of them {pw} primaries) was acknowledged with \
+                 {copies} copies on disk, {primaries} of them on primaries"
+            ));
+        }
+    }
+
+    /// The number of copies that a quorum of a client of registers needs, in the live layout with
+    /// the fewest replicas.
+    fn copies_for(&self, world: &World, count: usize) -> usize {
+        let replicas = || {
+            let layouts = world.cluster.layouts().into_iter();
+            let counts =
+                layouts.map(|layout| world.cluster.replicas_in(&layout, Partition(0)).len());
+            counts.min().expect("there is a layout")
+        };
+        match self.mix.quorum(count) {
+            Quorum::Majority => replicas() / 2 + 1,
+            Quorum::All => replicas(),
+            _ => count,
+        }
+    }
+}
+
+/// The latest generation of the bucket that any node knows of.
+fn latest_generation(world: &World) -> u32 {
+    let nodes = world
+        .cluster
+        .hosts
+        .iter()
+        .filter_map(|host| host.node.as_ref());
+    let entries = nodes.flat_map(|node| node.inspect().buckets());
+    let entries = entries.filter(|entry| entry.name == BUCKET);
+    entries.map(|entry| entry.generation).max().unwrap_or(0)
+}
+
+/// What would be left of a key on a node's disk if the power failed now: its record, including
+/// hints, and the dots that the clock of its vnode contains.
+fn on_disk(world: &World, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
+    let node = world.cluster.peek(i, &world.cluster.hosts[i].disk);
+    let mut all = Record::new();
+    let stored = node.inspect().stored_in(BUCKET, generation, key);
+    for bytes in stored
+        .into_iter()
+        .chain(node.inspect().hinted_in(BUCKET, generation, key))
+    {
+        all.merge(&Record::decode(&bytes).ok()?);
+    }
+    let seen = node.inspect().seen_of(BUCKET, generation, key).ok()?;
+    Some((all, seen))
+}

@@ -1,0 +1,100 @@
+//! Unwraps and checks the explanation and the session state of a response.
+
+use bytes::Bytes;
+use quorate_protocol::{Answer, ExplainedReplica};
+
+use crate::clients::Client;
+use crate::world::World;
+
+/// Removes the explanation from an answer and checks it. There must be an explanation exactly
+/// if the client asked for one and the request was accepted. It must match the request. Returns
+/// `None` if the answer cannot be decoded.
+pub(crate) fn open_explanation(
+    world: &mut World,
+    client: &Client,
+    id: u64,
+    answer: Answer,
+) -> Option<Answer> {
+    let busy = client.busy.as_ref().filter(|op| op.id == id);
+    let (asked, key) = (client.explains, busy.map(|op| op.key.clone()));
+    let Answer::Explained(explained) = answer else {
+        let is_accepted = matches!(answer, Answer::Keys(_) | Answer::InSession(_));
+        if key.is_some() && asked && is_accepted {
+            world.violations.push(format!(
+                "operation {id} asked for an explanation and got none"
+            ));
+        }
+        return Some(answer);
+    };
+    let (answer, explanation) = match explained.open() {
+        Ok(opened) => opened,
+        Err(why) => {
+            world.violations.push(format!("operation {id}: {why}"));
+            return None;
+        }
+    };
+    if let Some(key) = key {
+        let replicas: Vec<String> = world
+            .cluster
+            .replicas_of(&key)
+            .into_iter()
+            .map(|replica| format!("node-{replica}"))
+            .collect();
+        // Fallbacks are listed after all primaries.
+        let primaries = explanation.replicas.iter();
+        let primaries = primaries.take_while(|r| r.fallback_for.is_none());
+        let named: Vec<&String> = primaries.map(|r| &r.node).collect();
+        let others = &explanation.replicas[named.len()..];
+        let is_fallback = |r: &ExplainedReplica| {
+            let stands_for = |p: &String| replicas.contains(p);
+            !replicas.contains(&r.node) && r.fallback_for.as_ref().is_some_and(stands_for)
+        };
+        let is_in_order = |r: &ExplainedReplica| r.steps.is_sorted_by_key(|s| s.at_us);
+        // While the layout changes, the replicas of both layouts are listed, in an order that
+        // the simulator does not know.
+        let layout_changes = world.profile.changes;
+        // An alteration may replace all replicas while the answer is on its way.
+        let some_stay = layout_changes && !world.profile.alters_regions();
+        if !asked
+            || (some_stay && replicas.iter().all(|r| !named.contains(&r)))
+            || !layout_changes
+                && (named != replicas.iter().collect::<Vec<_>>() || !others.iter().all(is_fallback))
+            || !explanation.replicas.iter().all(is_in_order)
+        {
+            world.violations.push(format!(
+                "operation {id} got an explanation that does not match it: {explanation:?}"
+            ));
+        }
+    }
+    Some(answer)
+}
+
+/// Separates an answer from its session state. There must be session state exactly if the
+/// operation is part of a session and succeeded. Returns `None` if the answer cannot be
+/// decoded.
+pub(crate) fn open_session(
+    world: &mut World,
+    client: &Client,
+    id: u64,
+    answer: Answer,
+) -> Option<(Answer, Option<Bytes>)> {
+    let busy = client.busy.as_ref().filter(|op| op.id == id);
+    let (answer, state) = match answer {
+        Answer::InSession(told) => match told.open() {
+            Ok((answer, state)) => (answer, Some(state)),
+            Err(why) => {
+                world.violations.push(format!("operation {id}: {why}"));
+                return None;
+            }
+        },
+        answer => (answer, None),
+    };
+    let is_expected =
+        |session| session && !matches!(answer, Answer::Refused(_) | Answer::QuorumTimeout(_));
+    if busy.is_some_and(|op| is_expected(op.session.is_some()) != state.is_some()) {
+        world.violations.push(format!(
+            "operation {id}: session state is missing or unexpected: {state:?}"
+        ));
+    }
+    Some((answer, state))
+}

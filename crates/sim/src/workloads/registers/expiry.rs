@@ -1,0 +1,189 @@
+//! Checks the expiry times of registers.
+//!
+//! Clocks differ by no more than the allowed skew, except for clocks that jump by an hour or a
+//! year. After any clock has jumped, the expiry times of values are not checked while faults
+//! happen. But all other checks are made, and after convergence expired values must be gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{Answer, KeyAnswer, KeyContent, Message, Request, RequestId};
+
+use crate::clients::SKEW_US;
+use crate::formats::plain;
+use crate::history::{Kind, Operation, Outcome};
+use crate::workloads::{age_ms, is_long_over};
+use crate::world::World;
+use crate::world::actors::{Checker, Observation};
+use crate::world::host::EPOCH_MS;
+use crate::world::rpc::{NodeAnswer, OWN_CALLERS};
+
+#[derive(Default)]
+pub(crate) struct ExpiryChecker {
+    /// The expiry times with which each value was shown.
+    expiries: BTreeMap<u64, BTreeSet<Option<u64>>>,
+    /// When writes were forwarded, by the nodes that did so and the numbers of their requests.
+    forwarded_writes: BTreeMap<(usize, RequestId), u64>,
+}
+
+impl Checker for ExpiryChecker {
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Sent { from, to, message } => match message {
+                Message::Request(id, _, Request::Write(_)) => {
+                    self.forwarded_writes.insert((from, *id), world.now);
+                }
+                Message::Answer(id, answer) => {
+                    let since = self.forwarded_writes.remove(&(to, *id));
+                    self.check_expiries(world, from, answer, age_ms(world, since));
+                }
+                _ => {}
+            },
+            Observation::Responded(answered, _) if answered.caller >= OWN_CALLERS => {
+                self.check_client_expiries(world, answered);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl ExpiryChecker {
+    /// Checks the expiry times in an answer to a client. If the request was forwarded, another node
+    /// made the answer, and the answer may have taken long to arrive.
+    pub(super) fn check_client_expiries(&mut self, world: &mut World, answered: &NodeAnswer) {
+        let late_ms = world.faults.late_ms() + age_ms(world, answered.written_at);
+        self.check_expiries(world, answered.node, &answered.answer, late_ms);
+    }
+
+    /// Checks that no answer shows a value that has expired according to every clock. `late_ms` is
+    /// the maximum age of the answer.
+    fn check_expiries(&mut self, world: &mut World, i: usize, answer: &Answer, late_ms: u64) {
+        let inner = plain(answer);
+        let Answer::Keys(keys) = inner.as_ref().unwrap_or(answer) else {
+            return;
+        };
+        let now_ms = EPOCH_MS + world.now / 1_000;
+        let siblings = keys.iter().filter_map(|key| match key {
+            KeyAnswer::Found(KeyContent::Values { siblings, .. }) => Some(siblings),
+            _ => None,
+        });
+        for shown in siblings.flatten() {
+            let text = std::str::from_utf8(&shown.value.data).unwrap_or_default();
+            let Ok(value) = text.parse::<u64>() else {
+                continue;
+            };
+            let expiries = self.expiries.entry(value).or_default();
+            expiries.insert(shown.expires_ms);
+            if is_long_over(world, shown.expires_ms, late_ms) {
+                world.violations.push(format!(
+                    "node {i} showed value {value} at {now_ms}, but it expired at {:?}",
+                    shown.expires_ms
+                ));
+            }
+        }
+    }
+
+    /// Checks that each expiry time matches the TTL that the client asked for, within the allowed
+    /// clock skew. Then finds out when each value may be gone. Keys whose expiry times clients have
+    /// changed are left out of the check.
+    pub(super) fn check_lifetimes(&self, world: &mut World, history: &mut [Operation], n: usize) {
+        let changes = history.iter().filter(|op| op.expire.is_some());
+        let changes: Vec<Operation> = changes.cloned().collect();
+        for op in history.iter() {
+            if changes.iter().any(|change| change.key == op.key) {
+                continue;
+            }
+            let Some(expiries) = self.expiries.get(&op.id) else {
+                continue;
+            };
+            if expiries.len() > 1 {
+                world.violations.push(format!(
+                    "value {} was shown with different expiry times: {expiries:?}",
+                    op.id
+                ));
+            }
+            let expiry = expiries.first().copied().flatten();
+            let expiry_us = expiry.map(|ms| ms.saturating_sub(EPOCH_MS) * 1_000);
+            let is_right = match (expiry_us, op.ttl_us) {
+                (None, None) => true,
+                (Some(_), Some(_)) if !world.fault_log.clocks_jumped.is_empty() => true,
+                (Some(expiry), Some(ttl)) => {
+                    let latest = match op.outcome {
+                        Outcome::Ok => op.end,
+                        _ => u64::MAX / 2,
+                    };
+                    op.start + ttl <= expiry + SKEW_US && expiry <= latest + ttl + SKEW_US
+                }
+                _ => false,
+            };
+            if !is_right {
+                world.violations.push(format!(
+                    "put {} had a TTL of {:?} us from {}, but its expiry time is {expiry_us:?}",
+                    op.id, op.ttl_us, op.start
+                ));
+            }
+        }
+        // If a disk has lost data, it may have lost the last expiry time.
+        let is_kept = world.keeps_all_data();
+        let puts = history.iter().filter(|op| op.kind == Kind::Put);
+        let puts: Vec<Operation> = puts.filter(|_| !changes.is_empty()).cloned().collect();
+        for put in history.iter_mut().filter(|op| op.kind == Kind::Put) {
+            let mut ends = ends_after(put, &changes, is_kept);
+            let unaware = puts.iter().filter(|other| {
+                let extensions = changes.iter().filter(|change| change.key == other.key);
+                let mut extensions = extensions.filter(|change| change.outcome == Outcome::Ok);
+                !world.scope.is_calm
+                    && extensions
+                        .any(|one| world.scope.reads_may_fail || other.strict.1 + one.strict.0 <= n)
+            });
+            if let Some(at) = first_put_after_expiry(put, unaware) {
+                let (absent, hidden) = ends.unwrap_or((u64::MAX, u64::MAX));
+                ends = Some((absent.min(at), hidden));
+            }
+            // A wrong clock may have ended the value before it was extended.
+            let jumped = !world.fault_log.clocks_jumped.is_empty() && ends.or(put.ends).is_some();
+            put.ends = if jumped { Some((0, u64::MAX)) } else { ends };
+        }
+    }
+}
+
+/// When the value of a put may be gone and when it must be hidden, as in [`Operation::ends`], if
+/// clients have made these changes of expiry times. `is_kept` says whether no disk lost data.
+fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(u64, u64)> {
+    let (mut absent, mut hidden) = put.ends.unwrap_or((u64::MAX, u64::MAX));
+    let is_later = |change: &Operation| change.outcome != Outcome::Ok || change.end > put.start;
+    let changes = changes.iter().filter(|c| c.key == put.key && is_later(c));
+    let changes = changes.filter_map(|change| Some((change, change.expire?)));
+    // A shortening counts before all extensions at the same time.
+    let mut asked = changes.clone();
+    let is_shortened = asked.any(|(_, expire)| !expire.only_later && expire.ttl_us.is_some());
+    for (change, expire) in changes {
+        let ttl = expire.ttl_us;
+        let earliest = ttl.map_or(u64::MAX, |ttl| (change.start + ttl).saturating_sub(SKEW_US));
+        let latest = ttl.map_or(u64::MAX, |ttl| change.end + ttl + SKEW_US);
+        let is_done = change.outcome == Outcome::Ok;
+        hidden = hidden.max(if is_done { latest } else { u64::MAX });
+        let showed = matches!(&change.kind, Kind::Get(values) if values.contains(&put.id));
+        if is_shortened && !expire.only_later {
+            absent = absent.min(earliest);
+        } else if !is_shortened && is_done && showed && is_kept && change.end < absent {
+            // The value was extended for certain, before it had expired according to any clock.
+            absent = absent.max(earliest);
+        }
+    }
+    (absent < u64::MAX || hidden < u64::MAX).then_some((absent, hidden))
+}
+
+/// When one of the `unaware` puts may first have removed the value of `put` as expired. Their reads
+/// may have missed an extension, because they failed or their quorums were too small. The page of
+/// guarantees lists this exception.
+fn first_put_after_expiry<'a>(
+    put: &Operation,
+    unaware: impl Iterator<Item = &'a Operation>,
+) -> Option<u64> {
+    let (expiry, _) = put.ends?;
+    unaware
+        .filter(|other| other.key == put.key && other.id != put.id && other.may_have_written())
+        .filter(|other| other.outcome != Outcome::Ok || other.end >= expiry)
+        .map(|other| other.start.max(expiry))
+        .min()
+}

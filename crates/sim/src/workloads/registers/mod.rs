@@ -1,0 +1,277 @@
+//! The clients of registers, which almost every seed has: which node each client asks, and how it
+//! handles the answers. The [`oracle`](crate::oracle) checks their history.
+
+mod durability;
+mod envelopes;
+mod expiry;
+mod waivers;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_causal::Dot;
+use quorate_node::{Caller, Overwrite};
+use quorate_protocol::{Answer, Condition, Header, InSession, KeyAnswer, KeyWrite, Request};
+use rand::Rng;
+
+use self::durability::DurabilityChecker;
+use self::envelopes::{open_explanation, open_session};
+use self::expiry::ExpiryChecker;
+use self::waivers::waive_guarantees;
+use crate::clients::{BUCKET, Client, Mix, NOMINAL_N, Replicas};
+use crate::formats::value_ids;
+use crate::history::{Kind, Operation};
+use crate::profile::Mutant;
+use crate::requests::patience_us;
+use crate::world::World;
+use crate::world::actors::{Checker, Need, Observation, Workload};
+use crate::world::events::Event;
+use crate::world::rpc::NodeAnswer;
+
+/// An impatient client waits for this fraction of its request's timeout.
+const IMPATIENCE: u64 = 20;
+
+/// The workload on [`BUCKET`].
+pub(crate) struct Registers {
+    mix: Mix,
+    /// The number of operations that clients have begun. The next operation gets this number.
+    begun: u32,
+    clients: Vec<Client>,
+    /// The finished operations.
+    history: Vec<Operation>,
+    /// The payload of each put, even if it was never replicated.
+    payloads: BTreeMap<Dot, Bytes>,
+    expiries: ExpiryChecker,
+}
+
+impl Registers {
+    pub(crate) fn new(mix: &Mix) -> Self {
+        Registers {
+            mix: mix.clone(),
+            begun: 0,
+            clients: (0..mix.clients)
+                .map(|process| Client::new(process, mix))
+                .collect(),
+            history: Vec::new(),
+            payloads: BTreeMap::new(),
+            expiries: ExpiryChecker::default(),
+        }
+    }
+
+    /// The client and the operation that have this caller id.
+    fn operation_of(&self, caller: u64) -> (usize, u64) {
+        let clients = self.mix.clients as u64;
+        ((caller % clients) as usize, caller / clients)
+    }
+
+    fn pause(&self, world: &mut World, client: usize, at_least_us: u64) {
+        let pause = at_least_us + self.mix.pause_us(&mut world.rng);
+        world.schedule(pause, Event::Begin(self.callers(), client));
+    }
+
+    /// A put has replaced values that its client did not name. If the put has no context, these
+    /// values count like those in a context. Otherwise the report is ignored, so the oracle finds
+    /// them lost.
+    fn on_overwrite(&mut self, overwrite: &Overwrite) {
+        let new = overwrite.by.iter();
+        let new = new.map(|value| (value.range.dot, value.payload.clone()));
+        self.payloads.extend(new);
+        if overwrite.replaced.is_empty() {
+            return;
+        }
+        let by = value_ids(overwrite.by.iter().map(|value| &value.payload));
+        let replaced = overwrite.replaced.iter();
+        let replaced = value_ids(replaced.filter_map(|dot| self.payloads.get(dot)));
+        let clients = self.clients.iter_mut();
+        let under_way = clients.flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));
+        for op in under_way.chain(&mut self.history) {
+            // A session may have seen only an earlier generation of the bucket.
+            if by.contains(&op.id) && (op.seen.is_none() || op.session.is_some()) {
+                op.seen.get_or_insert_default().extend(&replaced);
+            }
+        }
+    }
+
+    /// Ends the history. Operations that are still in flight have an unknown outcome.
+    fn close_history(&mut self, world: &mut World) {
+        for client in &mut self.clients {
+            self.history.extend(client.end(u64::MAX, None));
+        }
+        self.history.sort_by_key(|op| op.id);
+        let n = quorum_replicas(world, &self.mix);
+        self.expiries.check_lifetimes(world, &mut self.history, n);
+        waive_guarantees(world, &mut self.history);
+    }
+}
+
+/// The region in which the local quorums of a request to this node count. `None` for a change of
+/// the bucket, which needs a majority in each region.
+fn region_of_quorums(request: &Request, node: usize, regions: usize) -> Option<usize> {
+    // Preference lists begin with the first region, so it has the owners of all keys.
+    const OWNERS_REGION: usize = 0;
+    let needs_owner = |key: &KeyWrite| !matches!(key.condition, None | Some(Condition::Present));
+    match request {
+        Request::Bucket(_) => None,
+        Request::Write(write) if write.keys.iter().any(needs_owner) => Some(OWNERS_REGION),
+        _ => Some(node % regions),
+    }
+}
+
+impl Workload for Registers {
+    fn callers(&self) -> u64 {
+        0
+    }
+
+    fn start(&mut self, world: &mut World) {
+        (0..self.mix.clients).for_each(|client| self.pause(world, client, 400_000));
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.healing || self.begun >= self.mix.operations {
+            return;
+        }
+        let id = u64::from(self.begun);
+        let caller = id * self.mix.clients as u64 + client as u64;
+        let nodes = world.client_nodes();
+        let mut node = nodes[world.rng.random_range(0..nodes.len())];
+        if let Some(spared) = world.fault_log.spared_by_region_pause(world.now) {
+            node = spared;
+        }
+        // In a healthy region, no fallback takes part.
+        let fallbacks = if self.mix.is_local {
+            0
+        } else if self.mix.has_named_quorums {
+            // A set may have so few replicas that fallbacks can replace all of them.
+            quorum_replicas(world, &self.mix)
+        } else {
+            world.cluster.hosts.len() - world.cluster.n
+        };
+        let replicas = Replicas {
+            n: quorum_replicas(world, &self.mix),
+            fallbacks,
+        };
+        let client = &mut self.clients[client];
+        let (header, request) =
+            client.begin(id, world.now, node, replicas, &self.mix, &mut world.rng);
+        if self.mix.is_local {
+            let region = region_of_quorums(&request, node, world.profile.regions);
+            for op in client.busy.iter_mut().chain(&mut client.batch) {
+                op.region = region;
+            }
+        }
+        // A restore can write several values. Each of them takes an operation number.
+        self.begun += 1 + client.extra_values as u32;
+        // Every eighth operation has a client that leaves early. Its node then ends the request.
+        let patience_us = match id % 8 {
+            0 => u64::from(header.timeout_ms) * 1_000 / IMPATIENCE,
+            _ => patience_us(header.timeout_ms),
+        };
+        world.call(node, patience_us, caller, header, request);
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        self.expiries.check_client_expiries(world, &answered);
+        let (client, id) = self.operation_of(answered.caller);
+        let client = &self.clients[client];
+        let answer = open_explanation(world, client, id, answered.answer);
+        let Some((answer, told)) = answer.and_then(|a| open_session(world, client, id, a)) else {
+            return;
+        };
+        let durability = DurabilityChecker {
+            mix: &self.mix,
+            history: &self.history,
+            has_drops: self.history().any(|op| op.kind == Kind::Drop),
+        };
+        durability.check_copies(world, client, id, &answer);
+        let mut answer = mutate_answer(world, client, answer);
+        if let Some(told) = told {
+            answer = Answer::InSession(InSession::new(&answer, told));
+        }
+        world.return_answer(answered.caller, answer);
+    }
+
+    /// If the answer is a page of a listing, the client asks for the next page.
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        let (client, id) = self.operation_of(caller);
+        let busy = self.clients[client].busy.as_ref();
+        let Some(asked) = busy.filter(|op| op.id == id).map(|op| op.node) else {
+            return; // The client has its answer already.
+        };
+        world.note(b"told", client, id);
+        if let Some(epoch) = world
+            .cluster
+            .running_epoch(asked)
+            .filter(|_| answer.is_none())
+        {
+            world.schedule(0, Event::Leave(asked, epoch, Caller(caller)));
+        }
+        if let Some(request) = self.clients[client].turn_page(answer.as_ref()) {
+            let nodes = world.client_nodes();
+            let mut node = nodes[world.rng.random_range(0..nodes.len())];
+            if self.mix.is_local && world.cluster.is_far(asked, node) {
+                node = asked;
+            }
+            if world.cluster.running_epoch(node).is_none() {
+                // This client does not try another node.
+                return self.on_return(world, caller, None);
+            }
+            world.count("page turned");
+            return world.ask(node, caller, Header::default(), request);
+        }
+        let ops = self.clients[client].end(world.now, answer);
+        self.history.extend(ops);
+        self.pause(world, client, 0);
+    }
+
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
+        match observation {
+            Observation::Overwritten(overwrite) => self.on_overwrite(overwrite),
+            Observation::Healed => self.close_history(world),
+            _ => self.expiries.observe(world, observation),
+        }
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        match need {
+            Need::TimeToExpire => self.mix.ttls > 0.0 || self.mix.expires > 0.0,
+            Need::MoreOperations => self.history.len() < self.mix.operations as usize,
+            _ => false,
+        }
+    }
+
+    fn history(&self) -> Box<dyn Iterator<Item = &Operation> + '_> {
+        let in_flight = self.clients.iter().filter_map(|one| one.busy.as_ref());
+        Box::new(in_flight.chain(&self.history))
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.mix.keys.iter();
+        keys.map(|key| (BUCKET.to_owned(), key.clone())).collect()
+    }
+}
+
+/// Applies the defects that concern answers to clients.
+fn mutate_answer(world: &World, client: &Client, answer: Answer) -> Answer {
+    let putting = client.busy.as_ref().is_some_and(|op| op.kind == Kind::Put);
+    match (world.profile.mutant, answer) {
+        (Some(Mutant::GreedyContext), Answer::Keys(mut keys)) if putting => {
+            for key in &mut keys {
+                let context = key.context().clone();
+                *key = KeyAnswer::Written { context };
+            }
+            Answer::Keys(keys)
+        }
+        (_, answer) => answer,
+    }
+}
+
+/// The number of replicas among which these clients count their quorums.
+pub(crate) fn quorum_replicas(world: &World, mix: &Mix) -> usize {
+    if mix.is_local {
+        world.profile.copies.into()
+    } else if mix.has_named_quorums {
+        NOMINAL_N
+    } else {
+        world.cluster.n
+    }
+}

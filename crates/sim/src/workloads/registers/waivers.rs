@@ -1,0 +1,53 @@
+//! Tells the oracle which guarantees the faults of a run have voided.
+
+use crate::fault_model::FaultKind;
+use crate::focus::Focus;
+use crate::history::Operation;
+use crate::losses::excuse;
+use crate::world::World;
+
+/// Marks the operations that may be lost, missed by reads, or partially visible.
+pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
+    if !world.scope.is_calm {
+        // A replica that missed a batch gets its keys one by one.
+        let gets = history.iter_mut().filter(|op| !op.kind.is_write());
+        gets.for_each(|get| get.together = None);
+    }
+    if world.scope.may_declare_dead && !world.fault_log.losses.is_empty() {
+        // A node that was declared dead or lost its data may be the only primary that stored a
+        // write. The other copies are then hints on fallbacks. Reads may miss the write until
+        // the hints are handed off.
+        for op in history.iter_mut() {
+            if op.strict.0 < 2 {
+                op.strict.0 = 0;
+            }
+        }
+    }
+    let silent = world.scope.kinds.contains(&FaultKind::RecordLoss);
+    excuse(history, &world.fault_log.losses, silent);
+    if let Some(last) = world
+        .fault_log
+        .losses
+        .last()
+        .filter(|_| world.profile.lifecycle)
+    {
+        // Several disks may be lost in turn, before a hint has reached enough primaries.
+        for op in history.iter_mut().filter(|op| op.kind.is_write()) {
+            op.fragile |= op.strict.0 < 2 && op.start <= last.at;
+        }
+    }
+    let mut heard_dead_at = world.fault_log.heard_dead_at;
+    if world.profile.focus == Some(Focus::Zombies) && !world.fault_log.unaware_dead.is_empty() {
+        // The zombie has heard only of later layouts, which no longer name it as dead.
+        heard_dead_at = world.now;
+    }
+    // Until a node hears that it was declared dead, it accepts writes. Later it deletes them.
+    // If no other node has such a write, the write is lost.
+    for op in history.iter_mut().filter(|op| op.kind.is_write()) {
+        let has_one_copy = !op.acknowledged() || op.quorum.0 < 2;
+        op.fragile |= has_one_copy && op.start <= heard_dead_at;
+    }
+    if let Some(disaster) = &world.fault_log.disaster {
+        disaster.excuse(history);
+    }
+}

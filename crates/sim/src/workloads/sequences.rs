@@ -1,0 +1,198 @@
+//! Retry safety. Clients that send two writes to a key of their own, one after the other. They
+//! retry by the policy of the gateway and the Rust client ([`Write::retry`]).
+//!
+//! A quarter of the seeds have this workload. If both writes were acknowledged, the key must end
+//! with the result of running them once and in order.
+
+use std::collections::BTreeMap;
+
+use quorate_crdt::Operation;
+use quorate_crdt::redis::Reply;
+use quorate_node::Caller;
+use quorate_protocol::{Answer, BucketKind, Get, KeyAnswer, Options, Quorum, Request, Write};
+use rand::Rng;
+use rand_chacha::ChaCha12Rng;
+
+use super::redis::{command, write_to};
+use crate::clients::SKEW_US;
+use crate::history::Outcome;
+use crate::profile::{Mutant, Profile};
+use crate::random::stream;
+use crate::requests::{of_kind, patience_us, reading, set_bucket, within};
+use crate::world::World;
+use crate::world::actors::Workload;
+use crate::world::events::Event;
+use crate::world::rpc::{CALLER_BITS, NodeAnswer};
+
+const CALLERS: u64 = 6 << CALLER_BITS;
+const BUCKET_NAME: &str = "sequences-redis";
+/// The mean time between the starts of two clients, in microseconds.
+const GAP_US: u64 = 300_000;
+const TIMEOUT_MS: u32 = 1_500;
+/// How many requests a client sends at most.
+const REQUESTS_MAX: u64 = 8;
+
+/// Two writes, a command that reads the key at rest, and its reply.
+type Script = ([&'static str; 2], &'static str, i64);
+
+const SCRIPTS: [Script; 3] = [
+    (["SET old", "SET newer"], "STRLEN", 5),
+    (["SET old", "DEL"], "EXISTS", 0),
+    (["SADD a b", "SREM a"], "SCARD", 1),
+];
+
+struct Client {
+    script: Script,
+    /// The number of its writes that were acknowledged.
+    acknowledged: usize,
+    /// The number of its requests that have ended.
+    requests: u64,
+}
+
+pub(crate) struct Sequences {
+    rng: ChaCha12Rng,
+    has_bucket: bool,
+    /// The clients by number. Each creation of the bucket takes a number, too.
+    clients: BTreeMap<usize, Client>,
+}
+
+fn key_of(number: usize) -> String {
+    format!("sequence-{number}")
+}
+
+fn number_reply(number: i64) -> Answer {
+    KeyAnswer::Replies(Reply::encode(&[Reply::Int(number)])).into()
+}
+
+fn caller_of(number: usize, request: u64) -> u64 {
+    CALLERS + number as u64 * REQUESTS_MAX + request
+}
+
+impl Sequences {
+    /// Creates the workload, if the seed has it.
+    pub(crate) fn draw(seed: u64, mutant: Option<Mutant>) -> Option<Self> {
+        let mut rng = stream(seed, 21);
+        (rng.random_bool(0.25) || mutant == Some(Mutant::ResendAnyWrite)).then(|| Sequences {
+            rng,
+            has_bucket: false,
+            clients: BTreeMap::new(),
+        })
+    }
+
+    /// The first write of a client that is not acknowledged yet.
+    fn next_write(&self, number: usize) -> Write {
+        let client = &self.clients[&number];
+        let majority = Some(Quorum::Majority);
+        let options = Options {
+            pr: majority,
+            pw: majority,
+            ..Options::default()
+        };
+        let operation = command(client.script.0[client.acknowledged]);
+        let keys = vec![write_to(BUCKET_NAME, &key_of(number), &[operation])];
+        Write { keys, options }
+    }
+
+    fn send(&mut self, world: &mut World, caller: u64, request: Request) {
+        let node = self.rng.random_range(0..world.cluster.hosts.len());
+        let patience_us = patience_us(TIMEOUT_MS);
+        // Other faults rarely delay a request until after the next write. The calm profile does,
+        // because no other fault excuses a wrong value there.
+        let may_delay = self.has_bucket && world.profile.name == Profile::CALM.name;
+        if may_delay && self.rng.random_bool(0.3) {
+            world.schedule(GAP_US, Event::Return(caller, None));
+            let header = within(TIMEOUT_MS);
+            return world.send_request(2 * SKEW_US, node, Caller(caller), header, request);
+        }
+        world.call(node, patience_us, caller, within(TIMEOUT_MS), request);
+    }
+}
+
+impl Workload for Sequences {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, number: usize) {
+        if world.healing {
+            return;
+        }
+        if !self.clients.contains_key(&number) {
+            let gap_us = self.rng.random_range(0..2 * GAP_US);
+            world.schedule(gap_us, Event::Begin(CALLERS, number + 1));
+        }
+        if !self.has_bucket {
+            let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
+            return self.send(world, caller_of(number, 0), create);
+        }
+        let client = self.clients.entry(number).or_insert(Client {
+            script: SCRIPTS[number % SCRIPTS.len()],
+            acknowledged: 0,
+            requests: 0,
+        });
+        if client.acknowledged < 2 && client.requests < REQUESTS_MAX {
+            let caller = caller_of(number, client.requests);
+            let write = self.next_write(number);
+            self.send(world, caller, Request::Write(write));
+        }
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        world.return_answer(answered.caller, answered.answer);
+    }
+
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        let number = ((caller - CALLERS) / REQUESTS_MAX) as usize;
+        let outcome = answer.as_ref().map_or(Outcome::Unknown, Outcome::from);
+        let Some(client) = self.clients.get_mut(&number) else {
+            self.has_bucket |= outcome == Outcome::Ok;
+            return;
+        };
+        if caller != caller_of(number, client.requests) {
+            return; // The request has ended already.
+        }
+        client.requests += 1;
+        let pause_us = match outcome {
+            // During faults, the first replica may lack the value. The removal then reports 0.
+            Outcome::Ok if answer == Some(number_reply(0)) => return,
+            Outcome::Ok => {
+                client.acknowledged += 1;
+                // The next write is later by every clock.
+                SKEW_US
+            }
+            Outcome::Fail => GAP_US,
+            Outcome::Unknown => {
+                let write = self.next_write(number);
+                let may_retry = write.retry(Operation::tolerates_duplicate).is_some();
+                if !may_retry && world.profile.mutant != Some(Mutant::ResendAnyWrite) {
+                    return;
+                }
+                0
+            }
+        };
+        world.schedule(pause_us, Event::Begin(CALLERS, number));
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.clients.keys().map(|number| key_of(*number));
+        keys.map(|key| (BUCKET_NAME.to_owned(), key)).collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if world.fault_log.has_lost_track() || !world.keeps_all_data() {
+            return;
+        }
+        for (number, client) in self.clients.iter().filter(|(_, c)| c.acknowledged == 2) {
+            let ((writes, read, reply), key) = (client.script, key_of(*number));
+            let answer = world.ask_and_wait(Request::Get(Get {
+                commands: Some(vec![command(read).encode()]),
+                ..Get::new(BUCKET_NAME, &key, reading(Quorum::All))
+            }));
+            if answer != Some(number_reply(reply)) {
+                let why = format!("key {key}: after {writes:?}, {read} gave {answer:?}");
+                world.violations.push(why);
+            }
+            world.count("sequence checked");
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! The bank test. Redis clients that move amounts between two keys of a hash tag.
+//!
+//! A third of the seeds have this workload. The clients send the same requests as the Redis
+//! frontend. Each transfer subtracts from the key `from`, adds to the key `to`, and counts itself
+//! in the key `count`. So:
+//!
+//! - After convergence, the two amounts add up to 0, unless a disk has lost data.
+//! - In one healthy region, they also do so for each client that reads them together.
+//! - In each healthy region, only one transfer with a condition succeeds for each count.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
+use quorate_crdt::{Operation, Value};
+use quorate_protocol::{
+    Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, KeyContent, KeyWrite, Options,
+    Request, Write,
+};
+use rand::Rng;
+use rand_chacha::ChaCha12Rng;
+
+use super::CREATE_US;
+use super::log::{Log, LoggedRequest};
+use crate::history::Outcome;
+use crate::profile::Mutant;
+use crate::random::stream;
+use crate::requests::{draw_timeout_ms, of_kind, set_bucket};
+use crate::topology::region_of;
+use crate::world::World;
+use crate::world::actors::Workload;
+use crate::world::events::Event;
+use crate::world::rpc::NodeAnswer;
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 5 << 44;
+const BUCKET_NAME: &str = "transfers-redis";
+const KEYS: [&str; 3] = ["count", "from", "to"];
+/// How long the clients use a hash tag, in microseconds.
+const TAG_US: u64 = 6_000_000;
+/// How long the clients go on after the faults, in microseconds.
+const AFTER_FAULTS_US: u64 = 3_000_000;
+
+/// What a client does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Task {
+    CreateBucket,
+    /// A transfer without a condition.
+    Multi,
+    /// A transfer that reads all keys first, and has a condition on all of them.
+    Script,
+    /// A transfer with a condition on `count` alone.
+    Watch,
+    /// Reads all keys in one request.
+    Mget,
+    /// Reads all keys one after the other, and then checks that they have not changed.
+    ReadingScript,
+}
+
+/// One request of a task. The key of its [`LoggedRequest`] is the hash tag.
+#[derive(Clone, Debug)]
+struct Op {
+    task: Task,
+    node: usize,
+    reservation: Option<u32>,
+    /// The numbers and contexts of the first keys, from the earlier requests of the task.
+    read: Vec<(i64, Bytes)>,
+}
+
+impl Op {
+    /// Whether this request reads one more key. Otherwise, it is the last one of its task.
+    fn reads_key(&self) -> bool {
+        let reads = match self.task {
+            Task::Script | Task::ReadingScript => KEYS.len(),
+            Task::Watch => 1,
+            Task::CreateBucket | Task::Multi | Task::Mget => 0,
+        };
+        self.read.len() < reads
+    }
+}
+
+/// The clients that make transfers.
+pub(crate) struct Transfers {
+    rng: ChaCha12Rng,
+    /// Whether there are no faults.
+    is_calm: bool,
+    log: Log<Op>,
+    /// The hash tags whose amounts did not add up for a client, with these amounts.
+    torn: Vec<(String, Vec<i64>)>,
+}
+
+fn key_of(tag: &str, name: &str) -> String {
+    format!("{{{tag}}}:{name}")
+}
+
+fn number_in(text: &[u8]) -> Option<i64> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The number and the context in the answer to a get. An absent key has the number 0.
+fn number_of(answer: KeyAnswer) -> Option<(i64, Bytes)> {
+    match answer {
+        KeyAnswer::Absent => Some((0, Bytes::new())),
+        KeyAnswer::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value) {
+            Ok(Value::Redis(RedisValue::String(text))) => Some((number_in(&text)?, crdt.context)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// The number in the reply to a `GET`.
+fn number_in_reply(answer: &KeyAnswer) -> Option<i64> {
+    let KeyAnswer::Replies(replies) = answer else {
+        return None;
+    };
+    match &Reply::decode(replies).ok()?[..] {
+        [Reply::Nil] => Some(0),
+        [Reply::Bulk(text)] => number_in(text),
+        _ => None,
+    }
+}
+
+impl Transfers {
+    /// Creates the clients, if the seed has this workload.
+    pub(crate) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
+        let mut rng = stream(seed, 11);
+        rng.random_bool(1.0 / 3.0).then(|| Transfers {
+            rng,
+            is_calm,
+            log: Log::new(CALLERS),
+            torn: Vec::new(),
+        })
+    }
+
+    /// The last request of a task, with a part for each key.
+    fn writes(&mut self, tag: &str, op: &Op, mutant: Option<Mutant>) -> Vec<KeyWrite> {
+        let by = self.rng.random_range(1..=9);
+        let lines = match op.task {
+            Task::Mget | Task::ReadingScript => ["GET"; 3].map(str::to_owned),
+            _ => [1, -by, by].map(|by| format!("INCRBY {by}")),
+        };
+        let is_ignored = op.task == Task::Watch && mutant == Some(Mutant::IgnoreWatch);
+        let write = |(at, line): (usize, String)| {
+            let command = KeyCommand::parse(&line).expect("a known command");
+            let command = command.in_transaction(op.task == Task::Multi);
+            let change = Action::Change(Change {
+                operations: vec![Operation::Redis(command).encode()],
+                ..Change::default()
+            });
+            let read = op.read.get(at).filter(|_| !is_ignored);
+            KeyWrite {
+                condition: read.map(|_| Condition::Unchanged),
+                context: read.map(|(_, context)| context.clone()),
+                ..KeyWrite::new(BUCKET_NAME, key_of(tag, KEYS[at]), change)
+            }
+        };
+        lines.into_iter().enumerate().map(write).collect()
+    }
+
+    /// Sends the next request of a task.
+    fn send(&mut self, world: &mut World, tag: String, op: Op) {
+        let mut options = Options {
+            reservation: op.reservation,
+            ..Options::default()
+        };
+        let requests = if op.task == Task::CreateBucket {
+            vec![set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis))]
+        } else if op.reads_key() {
+            options.before_write = true;
+            let key = key_of(&tag, KEYS[op.read.len()]);
+            vec![Request::Get(Get::new(BUCKET_NAME, key, options))]
+        } else {
+            let mut keys = self.writes(&tag, &op, world.profile.mutant);
+            let tears = op.task == Task::Script && world.profile.mutant == Some(Mutant::TearScript);
+            let rest = tears.then(|| keys.split_off(2));
+            let batches = [keys].into_iter().chain(rest);
+            let write = |keys| Request::Write(Write { keys, options });
+            batches.map(write).collect()
+        };
+        for (at, request) in requests.into_iter().enumerate() {
+            // The second part of a torn script does not count as another success.
+            let op = match at {
+                0 => op.clone(),
+                _ => Op {
+                    task: Task::Multi,
+                    ..op.clone()
+                },
+            };
+            let (node, timeout_ms) = (op.node, draw_timeout_ms(&mut self.rng));
+            self.log
+                .send(world, node, timeout_ms, tag.clone(), op, request);
+        }
+    }
+
+    /// Checks that each count has let one conditional transfer succeed in each region.
+    fn check_conditions(&self, regions: usize) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        let done = self.log.sent.iter().filter(|sent| {
+            matches!(sent.op.task, Task::Script | Task::Watch)
+                && sent.is_done()
+                && !sent.op.reads_key()
+        });
+        let again = done.filter(|LoggedRequest { key, op, .. }| {
+            !seen.insert((key, region_of(op.node, regions), op.read[0].0))
+        });
+        let why =
+            |sent: &LoggedRequest<Op>| format!("{sent:?} has succeeded, but its count had changed");
+        again.map(why).collect()
+    }
+
+    fn tags(&self) -> BTreeSet<String> {
+        let tags = self.log.sent.iter().map(|sent| sent.key.clone());
+        tags.filter(|tag| !tag.is_empty()).collect()
+    }
+}
+
+impl Workload for Transfers {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        use Task::{CreateBucket, Mget, Multi, ReadingScript, Script, Watch};
+        if world.now
+            > world
+                .fault_log
+                .clocks_right_from
+                .saturating_add(AFTER_FAULTS_US)
+        {
+            return;
+        }
+        let rng = &mut self.rng;
+        let (task, tag, gap_us) = if self.log.sent.iter().any(LoggedRequest::is_done) {
+            (
+                [Multi, Script, Watch, Watch, Mget, ReadingScript][rng.random_range(0..6)],
+                format!("t{}", world.now / TAG_US),
+                // Tasks come in bursts, so that they overlap.
+                [500, 2_000, 5_000, 400_000][rng.random_range(0..4)],
+            )
+        } else {
+            (CreateBucket, String::new(), CREATE_US)
+        };
+        let takes_reservation = matches!(task, Script | ReadingScript) && rng.random_bool(0.3);
+        let op = Op {
+            task,
+            node: rng.random_range(0..world.cluster.hosts.len()),
+            reservation: takes_reservation.then(|| rng.random()),
+            read: Vec::new(),
+        };
+        world.schedule(gap_us, Event::Begin(CALLERS, client));
+        self.send(world, tag, op);
+    }
+
+    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
+        let sent = self.log.answered(world.now, caller, &answer);
+        let (tag, mut op) = (sent.key.clone(), sent.op.clone());
+        let Answer::Keys(mut answers) = answer else {
+            return;
+        };
+        let numbers: Option<Vec<i64>> = match op.task {
+            _ if op.reads_key() => match answers.pop().and_then(number_of) {
+                Some(read) => {
+                    op.read.push(read);
+                    return self.send(world, tag, op);
+                }
+                None => None,
+            },
+            Task::Mget => answers.iter().map(number_in_reply).collect(),
+            Task::ReadingScript => Some(op.read.iter().map(|(number, _)| *number).collect()),
+            _ => return,
+        };
+        match numbers {
+            Some(numbers) if numbers[1] + numbers[2] == 0 => {}
+            Some(numbers) => self.torn.push((tag, numbers)),
+            None => world.violations.push(format!("{op:?} found no number")),
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let of_hash_tag =
+            |tag: String| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_of(&tag, name)));
+        self.tags().into_iter().flat_map(of_hash_tag).collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        // Nodes that are declared dead count as a fault.
+        let are_healthy = !world.profile.faults
+            && world.fault_log.losses.is_empty()
+            && world.cluster.gone.is_empty();
+        if self.is_calm || are_healthy {
+            let regions = world.profile.regions;
+            world.violations.extend(self.check_conditions(regions));
+            let torn = self.torn.iter().filter(|_| regions == 1);
+            let torn = torn.map(|(tag, all)| format!("hash tag {tag}: a client has read {all:?}"));
+            world.violations.extend(torn);
+        }
+        if world.fault_log.has_lost_track() || !world.keeps_all_data() {
+            return;
+        }
+        for tag in self.tags() {
+            let amounts = ["from", "to"].map(|name| {
+                let answer = world.read_at_rest(BUCKET_NAME, &key_of(&tag, name))?;
+                Some(number_of(answer.of_key().ok()?)?.0)
+            });
+            if !matches!(amounts, [Some(from), Some(to)] if from + to == 0) {
+                let why = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");
+                world.violations.push(why);
+            }
+        }
+        let done = self.log.count(Outcome::Ok);
+        world.stats.counts.insert("transfers: done", done);
+    }
+}

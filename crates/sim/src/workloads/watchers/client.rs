@@ -1,0 +1,140 @@
+//! The state that the client of a watch has received.
+
+use std::collections::BTreeMap;
+
+use quorate_causal::{ContextKey, Dot, DotSet};
+use quorate_protocol::{BucketId, KeyContent};
+
+use super::*;
+use crate::clients::BUCKET;
+use crate::types::KINDS;
+use crate::workloads::{crdt, may_have_expired};
+use crate::world::cluster::SECRET;
+
+/// The keys that have a value, each with its [`comparable`] content.
+pub(super) type Values = BTreeMap<String, KeyContent>;
+
+/// A content without the parts that may differ between two reads of the same state.
+pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
+    match &mut content {
+        KeyContent::Values { context, .. } => context.clear(),
+        KeyContent::Crdt(crdt) => {
+            crdt.context.clear();
+            (crdt.read_ms, crdt.partial_expiry_ms) = (None, None);
+        }
+    }
+    content
+}
+
+/// The writes that a content shows.
+#[derive(Default)]
+struct Writes {
+    /// The dots in the context. Their ranges also cover counters of other keys.
+    ranges: DotSet,
+    /// The earliest expiry time.
+    expires_ms: Option<u64>,
+}
+
+impl Writes {
+    fn of(world: &World, bucket: &str, key: &str, content: &KeyContent) -> Writes {
+        let secret = ContextKey::new(&SECRET);
+        let open = |generation| {
+            let bucket = BucketId::new(bucket, generation).0;
+            secret.open(bucket, key.as_bytes(), content.context()).ok()
+        };
+        let body = world.cluster.possible_generations(bucket).find_map(open);
+        // The encoding begins with the format, and then has the dots.
+        let dots = body.and_then(|body| quorate_causal::Reader::new(body.get(1..)?).dots().ok());
+        Writes {
+            ranges: dots.expect("the context of a read opens"),
+            expires_ms: match content {
+                KeyContent::Values { siblings, .. } => {
+                    siblings.iter().filter_map(|s| s.expires_ms).min()
+                }
+                KeyContent::Crdt(crdt) => crdt.partial_expiry_ms.or(crdt.expires_ms),
+            },
+        }
+    }
+
+    /// The last dot of each range, which is a write to this key.
+    fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.ranges.iter().flat_map(|(actor, counters)| {
+            let ranges = counters.iter();
+            ranges.map(move |(_, counter)| Dot { actor, counter })
+        })
+    }
+}
+
+/// Whether it is certain that no client has shortened an expiry time of this key. Otherwise a value
+/// may expire earlier than the watch knows, and return at a node whose clock is behind.
+fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
+    let mut operations = world.actors.history();
+    match bucket {
+        BUCKET => {
+            !operations.any(|op| op.expire.is_some_and(|new| !new.only_later) && op.key == key)
+        }
+        _ => KINDS.iter().any(|kind| crdt::bucket_of(*kind) == bucket),
+    }
+}
+
+/// What a client has got of one key.
+#[derive(Default)]
+struct KeyState {
+    /// The time of the latest event.
+    at: u64,
+    shown: Writes,
+    /// The writes that an event has shown, and a later one has not.
+    removed: DotSet,
+}
+
+#[derive(Default)]
+pub(super) struct Client {
+    pub(super) values: Values,
+    keys: BTreeMap<String, KeyState>,
+}
+
+impl Client {
+    /// Takes the event of a key. Returns a write in it that the client has seen removed.
+    pub(super) fn take(
+        &mut self,
+        world: &World,
+        bucket: &str,
+        key: &str,
+        content: Option<&KeyContent>,
+    ) -> Option<Dot> {
+        let mut shown = Writes::default();
+        self.values.remove(key);
+        if let Some(content) = content {
+            shown = Writes::of(world, bucket, key, content);
+            self.values
+                .insert(key.to_owned(), comparable(content.clone()));
+        }
+        let state = self.keys.entry(key.to_owned()).or_default();
+        let back = shown.dots().find(|dot| state.removed.contains(*dot));
+        let before = std::mem::replace(&mut state.shown, shown);
+        // A node whose clock is behind may show an expired value again.
+        let may_have_expired = before
+            .expires_ms
+            .is_some_and(|ms| may_have_expired(world, ms));
+        if !may_have_expired && has_no_shortening(world, bucket, key) {
+            let removed = before
+                .dots()
+                .filter(|dot| !state.shown.ranges.contains(*dot));
+            state.removed.join(&removed.collect());
+        }
+        state.at = world.now;
+        back
+    }
+
+    /// Whether the client has got an event about this key since this time.
+    pub(super) fn has_event_since(&self, key: &str, since: u64) -> bool {
+        self.keys.get(key).is_some_and(|state| state.at >= since)
+    }
+
+    /// The keys of which the client has other values.
+    pub(super) fn differences(&self, found: &Values) -> BTreeSet<String> {
+        let keys = self.values.keys().chain(found.keys());
+        let keys = keys.filter(|key| self.values.get(*key) != found.get(*key));
+        keys.cloned().collect()
+    }
+}

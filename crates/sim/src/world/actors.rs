@@ -1,0 +1,292 @@
+//! The traits of workloads, faults and checkers, and the registry that runs them.
+//!
+//! Each actor owns its state. Actors interact only through the [`World`], [`Observation`]s and
+//! [`Need`]s, so any workload can run with any fault.
+//!
+//! An actor leaves the registry while it runs. Meanwhile it misses its timers, responses and
+//! observations, so it may advance the time only if it expects none.
+
+use std::any::{Any, TypeId};
+
+use quorate_node::{Input, Node, Overwrite};
+use quorate_protocol::{Answer, Message};
+
+use super::World;
+use super::events::Event;
+use super::rpc::{CALLER_BITS, NodeAnswer, OpenRequest};
+use crate::history::{Kind, Operation};
+
+/// A group of clients, with its own buckets and checks.
+pub(crate) trait Workload {
+    /// The lowest caller id of its requests. It also identifies the workload.
+    fn callers(&self) -> u64;
+
+    /// Plans the first requests.
+    fn start(&mut self, world: &mut World) {
+        world.schedule(START_US, Event::Begin(self.callers(), 0));
+    }
+
+    /// A client begins its next operation.
+    fn begin(&mut self, world: &mut World, client: usize);
+
+    /// A node has answered a request.
+    fn on_answer(&mut self, _: &mut World, _: NodeAnswer) {}
+
+    /// A client that [waits](World::call) gets its answer, or gives up if there is none.
+    fn on_return(&mut self, _: &mut World, _caller: u64, _: Option<Answer>) {}
+
+    /// Reacts to an event in the world.
+    fn observe(&mut self, _: &mut World, _: Observation<'_>) {}
+
+    /// Inspects a message before its delivery. A mutant may modify it.
+    fn on_delivery(&mut self, _: &mut World, _from: usize, _to: usize, _: &mut Message) {}
+
+    /// Whether the run must allow for this.
+    fn needs(&self, _: Need) -> bool {
+        false
+    }
+
+    /// The buckets and keys whose replicas must be equal at rest.
+    fn keys(&self) -> Vec<(String, String)>;
+
+    /// The operations for the [`oracle`](crate::oracle), including those in flight.
+    fn history(&self) -> Box<dyn Iterator<Item = &Operation> + '_> {
+        Box::new(std::iter::empty())
+    }
+
+    /// Checks the values at rest. All clients have ended by then.
+    fn check(&mut self, _: &mut World) {}
+}
+
+/// A source of failures or operator actions. A run has at most one fault of each type.
+pub(crate) trait Fault: Any {
+    /// Runs before the workloads start.
+    fn prepare(&mut self, _: &mut World) {}
+
+    /// Runs after the workloads have started.
+    fn start(&mut self, _: &mut World) {}
+
+    /// Handles a timer from [`World::set_timer`]. Timers also fire after the fault phase.
+    fn on_timer(&mut self, _: &mut World) {}
+
+    /// Reacts to an event in the world.
+    fn observe(&mut self, _: &mut World, _: Observation<'_>) {}
+
+    /// Whether the run must allow for this.
+    fn needs(&self, _: Need) -> bool {
+        false
+    }
+
+    /// Completes or reverts the fault after [`World::heal`]. May advance the time.
+    fn heal(&mut self, _: &mut World) {}
+}
+
+/// An invariant that must hold under all workloads and faults.
+pub(crate) trait Checker {
+    /// Checks an event, and reports violations to the world.
+    fn observe(&mut self, world: &mut World, observation: Observation<'_>);
+}
+
+/// An event that is published to all actors. Each `usize` is a node.
+#[derive(Clone, Copy)]
+pub(crate) enum Observation<'a> {
+    /// A node is about to start.
+    Starting(usize),
+    /// A node has opened its disk, and has not handled any input yet.
+    Started(usize, &'a Node),
+    /// A node is about to complete a graceful shutdown.
+    Drained(usize),
+    /// Several nodes were permanently lost.
+    NodesDestroyed,
+    BeforeInput(usize, &'a Input),
+    /// A node has handled an input. Its outputs are not executed yet.
+    AfterInput(usize),
+    Sent {
+        from: usize,
+        to: usize,
+        message: &'a Message,
+    },
+    BeforeDelivery(usize),
+    AfterDelivery(usize),
+    /// A node has responded to a client. The request is `None` for a duplicate response.
+    Responded(&'a NodeAnswer, Option<&'a OpenRequest>),
+    /// A coordinator reports which values a put has replaced.
+    Overwritten(&'a Overwrite),
+    /// Published before each connection check, during the whole run.
+    Tick,
+    /// Published less often than a tick, and only during the fault phase.
+    Poll,
+    Cue(Cue),
+    /// The cluster has healed, and the final checks begin.
+    Healed,
+    /// All replicas have converged.
+    Converged,
+    /// All clients have ended, and no request may be open.
+    Quiescent,
+    /// The run is over.
+    Finished,
+}
+
+/// Synchronizes faults with a workload, so that they strike while its requests are in flight.
+#[derive(Clone, Copy)]
+pub(crate) enum Cue {
+    /// The buckets exist. Clients will send `bursts` bursts, the first one after `delay_us`.
+    Ready {
+        delay_us: u64,
+        gap_us: u64,
+        bursts: u64,
+    },
+    /// Scripted faults begin now, and take no step from `ends_at` on.
+    Inject { ends_at: u64 },
+    /// Transient faults end now.
+    Revert,
+    /// A scripted fault has reached `ends_at`.
+    Deadline,
+}
+
+/// What an actor needs from the run, or from other actors.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The clock of only one node jumps.
+    OneWrongClock,
+    /// The faults go on, because the clients have not ended.
+    TimeToWork,
+    /// The faults continue, because the history is too short.
+    MoreOperations,
+    /// Scripted faults wait for [`Cue::Inject`] instead of starting by themselves.
+    FaultCues,
+    /// Clients that can pause begin no new requests.
+    IdleClients,
+    /// Such clients still have requests in flight.
+    TimeToDrain,
+    /// The operator waits, because the first buckets do not exist yet.
+    TimeToCreate,
+    /// After the faults, the operator has time to apply its last layout.
+    TimeToApply,
+    /// After the faults, nodes have time to drop expired values.
+    TimeToExpire,
+    /// After the faults, nodes have time to compare their bucket tables.
+    TimeToCompareTables,
+    /// At rest, watchers have time to read without a notification.
+    TimeToWatch,
+}
+
+/// When clients create their buckets, in microseconds.
+pub(crate) const START_US: u64 = 300_000;
+
+/// The actors of a run, in the order in which they are called. A running actor is `None`.
+#[derive(Default)]
+pub(crate) struct Actors {
+    workloads: Vec<Option<Box<dyn Workload>>>,
+    faults: Vec<Option<Box<dyn Fault>>>,
+    checkers: Vec<Option<Box<dyn Checker>>>,
+}
+
+fn owns_caller(workload: &dyn Workload, caller: u64) -> bool {
+    workload.callers() >> CALLER_BITS == caller >> CALLER_BITS
+}
+
+impl Actors {
+    pub(crate) fn add_workload(&mut self, workload: impl Workload + 'static) {
+        let callers = workload.callers();
+        assert_eq!(self.unused_callers(callers), callers, "caller ids overlap");
+        self.workloads.push(Some(Box::new(workload)));
+    }
+
+    pub(crate) fn add_fault(&mut self, fault: impl Fault) {
+        self.faults.push(Some(Box::new(fault)));
+    }
+
+    pub(crate) fn add_checker(&mut self, checker: impl Checker + 'static) {
+        self.checkers.push(Some(Box::new(checker)));
+    }
+
+    /// The first range of caller ids, from this one on, that no workload uses.
+    pub(crate) fn unused_callers(&self, mut callers: u64) -> u64 {
+        while self.workloads().any(|one| owns_caller(one, callers)) {
+            callers += 1 << CALLER_BITS;
+        }
+        callers
+    }
+
+    pub(crate) fn workloads(&self) -> impl Iterator<Item = &dyn Workload> {
+        self.workloads.iter().flatten().map(|one| &**one as _)
+    }
+
+    pub(crate) fn needs(&self, need: Need) -> bool {
+        self.workloads().any(|workload| workload.needs(need))
+            || self.faults.iter().flatten().any(|fault| fault.needs(need))
+    }
+
+    /// The keys that workloads use in a bucket.
+    pub(crate) fn keys_in(&self, bucket: &str) -> Vec<String> {
+        let keys = self.workloads().flat_map(|workload| workload.keys());
+        keys.filter_map(|(name, key)| (name == bucket).then_some(key))
+            .collect()
+    }
+
+    /// See [`Workload::history`].
+    pub(crate) fn history(&self) -> impl Iterator<Item = &Operation> {
+        self.workloads().flat_map(|workload| workload.history())
+    }
+
+    /// Whether the history contains a bucket drop.
+    pub(crate) fn has_drops(&self) -> bool {
+        self.history().any(|op| op.kind == Kind::Drop)
+    }
+
+    /// Runs the workload that owns this caller id, if any.
+    pub(super) fn with_workload(
+        world: &mut World,
+        caller: u64,
+        act: impl FnOnce(&mut dyn Workload, &mut World),
+    ) {
+        for at in 0..world.actors.workloads.len() {
+            let entry = &mut world.actors.workloads[at];
+            if let Some(mut workload) = entry.take_if(|one| owns_caller(&**one, caller)) {
+                act(&mut *workload, world);
+                world.actors.workloads[at] = Some(workload);
+                return;
+            }
+        }
+    }
+
+    pub(super) fn fire_timer(world: &mut World, owner: TypeId) {
+        Self::each_fault(world, |fault, world| {
+            if (&*fault as &dyn Any).type_id() == owner {
+                fault.on_timer(world);
+            }
+        });
+    }
+
+    pub(crate) fn each_workload(
+        world: &mut World,
+        act: impl FnMut(&mut (dyn Workload + 'static), &mut World),
+    ) {
+        Self::each(world, |actors| &mut actors.workloads, act);
+    }
+
+    pub(crate) fn each_fault(world: &mut World, act: impl FnMut(&mut dyn Fault, &mut World)) {
+        Self::each(world, |actors| &mut actors.faults, act);
+    }
+
+    pub(super) fn each_checker(
+        world: &mut World,
+        act: impl FnMut(&mut (dyn Checker + 'static), &mut World),
+    ) {
+        Self::each(world, |actors| &mut actors.checkers, act);
+    }
+
+    fn each<T: ?Sized>(
+        world: &mut World,
+        list: impl Fn(&mut Actors) -> &mut Vec<Option<Box<T>>>,
+        mut act: impl FnMut(&mut T, &mut World),
+    ) {
+        for at in 0..list(&mut world.actors).len() {
+            if let Some(mut actor) = list(&mut world.actors)[at].take() {
+                act(&mut actor, world);
+                list(&mut world.actors)[at] = Some(actor);
+            }
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The hosts of a run and their configuration, with read-only queries about layouts and replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_causal::{ContextKey, DotCache};
+use quorate_crdt::Grouping;
+use quorate_node::{BucketDefaults, Config, Limits, Node};
+use quorate_protocol::{ApplyLayout, BucketEntry, Message, Properties, Request};
+use quorate_ring::{Layout, NodeId, NodeSpec, Partition, ReplicaSet};
+use quorate_storage::Family;
+use quorate_storage::memory::MemoryDisk;
+
+use super::capacity::Capacity;
+use super::host::Host;
+use crate::clients::BUCKET;
+use crate::focus::Focus;
+use crate::profile::{Mutant, Profile};
+use crate::topology::{HOME, first_on_machine, node_spec, region_of};
+
+/// The secret that signs the cluster's contexts.
+pub(crate) const SECRET: [u8; 32] = [7; 32];
+
+pub(crate) struct Cluster {
+    profile: Profile,
+    pub(crate) hosts: Vec<Host>,
+    /// One for each node, if work has a cost.
+    pub(super) capacities: Vec<Capacity>,
+    /// The nodes that do not start: they are permanently lost, removed, or not admitted yet.
+    pub(crate) gone: BTreeSet<usize>,
+    /// The layout with which the cluster was founded.
+    pub(crate) first_layout: Layout,
+    /// A layout whose change is complete: the first one while faults happen, the last one after
+    /// healing.
+    pub(crate) settled_layout: Layout,
+    /// The number of replicas of each key. With alterations, it is the fewest that a layout has.
+    pub(crate) n: usize,
+    /// The number of machines in each region. Several nodes may share a machine.
+    pub(crate) machines: usize,
+    /// The limits that all nodes share.
+    pub(crate) limits: Limits,
+}
+
+impl Cluster {
+    /// Creates a cluster whose hosts do not exist yet.
+    pub(crate) fn new(profile: &Profile, layout: Layout, machines: usize) -> Self {
+        let (nodes, copies) = (layout.nodes().len(), usize::from(profile.copies));
+        let of_region = |region| (region..nodes).step_by(profile.regions).count();
+        let limited = (0..nodes + profile.spares).filter(|_| profile.overload);
+        Cluster {
+            profile: profile.clone(),
+            hosts: Vec::new(),
+            capacities: limited.map(|_| Capacity::default()).collect(),
+            gone: BTreeSet::new(),
+            first_layout: layout.clone(),
+            settled_layout: layout,
+            n: (0..profile.regions).map(|r| of_region(r).min(copies)).sum(),
+            machines,
+            limits: Limits::default(),
+        }
+    }
+
+    /// The number of hosts, including spares.
+    pub(super) fn size(&self) -> usize {
+        self.first_layout.nodes().len() + self.profile.spares
+    }
+
+    /// The clock skew for which nodes allow before they delete expired values.
+    pub(crate) fn ttl_skew_us(&self) -> u64 {
+        self.limits.ttl_skew_max.as_micros() as u64
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
+        self.hosts.iter().filter_map(|host| host.node.as_ref())
+    }
+
+    /// The epoch of a node, if the node is running.
+    pub(crate) fn running_epoch(&self, node: usize) -> Option<u64> {
+        let host = &self.hosts[node];
+        host.node.as_ref().map(|_| host.epoch)
+    }
+
+    /// The nodes that faults may hit. In `lifecycle`, most hosts have no node.
+    pub(crate) fn installed(&self) -> Vec<usize> {
+        let all = 0..self.hosts.len();
+        all.filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
+            .collect()
+    }
+
+    pub(crate) fn all_installed_run(&self) -> bool {
+        self.running().count() == self.installed().len()
+    }
+
+    /// Whether a node has the directory that `quorate init` created.
+    fn is_founder(&self, i: usize) -> bool {
+        let is_original =
+            !self.hosts[i].is_replaced || self.profile.mutant == Some(Mutant::FoundAgain);
+        is_original && self.first_layout.node(NodeId(i as u64)).is_some()
+    }
+
+    /// The layout in the configuration files of a node.
+    pub(crate) fn configured_layout(&self) -> Layout {
+        if self.profile.lifecycle {
+            self.first_layout.clone()
+        } else {
+            self.settled_layout.clone()
+        }
+    }
+
+    /// The configuration for the next start of a node.
+    pub(crate) fn config(&self, i: usize) -> Config {
+        let variant = usize::from(self.hosts[i].seed[0]);
+        let mut config = Config {
+            me: NodeId(i as u64),
+            levels: self.hosts[i].levels,
+            secret: ContextKey::new(&SECRET),
+            defaults: BucketDefaults {
+                n: self.profile.copies,
+                ..BucketDefaults::default()
+            },
+            // These limits are small, so that work is divided into several slices, with other
+            // events in between.
+            limits: Limits {
+                slice_units: 10,
+                range_delete_rows_min: 1 + i % 2,
+                clock_page_bytes: 4,
+                // On half of the nodes, the active keys do not fit into the cache.
+                dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],
+                carried_tombstone_bytes_max: self.carried_tombstone_bytes_max(variant),
+                // The values are short. Some nodes write no headers.
+                header_value_bytes_min: [1, 1, 256][variant % 3],
+                slice_pause: Duration::from_micros(500),
+                ..self.limits.clone()
+            },
+            maintenance: true,
+            is_founder: self.is_founder(i),
+            loss: self.hosts[i].loss,
+        };
+        if self.profile.default_limits {
+            config.limits = Limits::default();
+        }
+        config
+    }
+
+    /// The limit for the tombstones that the overwrites of a node carry. With 0, garbage collection
+    /// purges the tombstones of all replaced values. In some seeds, all nodes have this limit.
+    fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
+        // Late merges are dangerous mostly for tombstones that do not travel with their values.
+        let has_late_merges = self.profile.focus == Some(Focus::LateMerges);
+        let seeds_in_eight = if has_late_merges { 6 } else { 1 };
+        if self.hosts[0].seed[2] % 8 < seeds_in_eight {
+            return 0;
+        }
+        // The tombstones of one actor take about 20 bytes.
+        [0, 48, 128, 128][variant / 4 % 4]
+    }
+
+    /// Opens a node on a copy of a disk, to inspect its contents.
+    pub(crate) fn peek(&self, i: usize, disk: &MemoryDisk) -> Node {
+        let config = Config {
+            loss: None,
+            ..self.config(i)
+        };
+        let disk = disk.copy();
+        // A corrupt hint becomes readable again when the faults end, so it counts as a copy.
+        disk.heal(Family::Hints);
+        let storage = disk.open();
+        Node::new(config, self.configured_layout(), Box::new(storage), [0; 32])
+            .expect("a valid node")
+    }
+
+    /// Whether the driver sends this message. A real one knows the levels of the other process from
+    /// the handshake.
+    pub(crate) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
+        let level = quorate_node::newest_level(self.hosts[to].levels);
+        let sender = self.hosts[from].node.as_ref();
+        sender.is_none_or(|node| node.may_send(message, level))
+    }
+
+    /// All nodes on the machine of this node.
+    pub(crate) fn on_machine_of(&self, node: usize) -> Vec<usize> {
+        let first = |node| first_on_machine(node, self.profile.regions, self.machines);
+        let all = 0..self.hosts.len();
+        all.filter(|other| first(*other) == first(node)).collect()
+    }
+
+    /// The number of machines on which these nodes are.
+    pub(crate) fn machines_of<'a>(&self, nodes: impl IntoIterator<Item = &'a usize>) -> usize {
+        let first = |node: &usize| first_on_machine(*node, self.profile.regions, self.machines);
+        nodes.into_iter().map(first).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Whether two nodes are in different regions.
+    pub(crate) fn is_far(&self, one: usize, other: usize) -> bool {
+        let regions = self.profile.regions;
+        region_of(one, regions) != region_of(other, regions)
+    }
+
+    /// The layouts that any running node uses, without duplicates, in ascending order of version.
+    pub(crate) fn layouts(&self) -> Vec<Layout> {
+        if !self.profile.changes && !self.profile.updates {
+            return vec![self.settled_layout.clone()];
+        }
+        let mut all: BTreeMap<u64, Layout> = BTreeMap::new();
+        for node in self.hosts.iter().filter_map(|host| host.node.as_ref()) {
+            for layout in node.layouts().all() {
+                all.entry(layout.version())
+                    .or_insert_with(|| layout.clone());
+            }
+        }
+        if all.is_empty() {
+            vec![self.settled_layout.clone()]
+        } else {
+            all.into_values().collect()
+        }
+    }
+
+    /// Whether all nodes use the latest layout, and no change is under way.
+    pub(crate) fn no_change_is_left(&self) -> bool {
+        let latest = self.layouts().pop().map(|l| l.version());
+        let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
+        nodes.all(|node| {
+            let known = node.layouts();
+            known.changes.is_empty() && Some(known.current.version()) == latest
+        })
+    }
+
+    /// Whether a running node uses a layout with this node.
+    pub(crate) fn is_in_a_live_layout(&self, i: usize) -> bool {
+        let mut nodes = self.running();
+        nodes.any(|node| node.layouts().node(NodeId(i as u64)).is_some())
+    }
+
+    /// Whether any node still uses a layout with lost members.
+    pub(crate) fn has_lost_members(&self) -> bool {
+        let is_gone = |spec: &NodeSpec| self.gone.contains(&(spec.id.0 as usize));
+        !self.gone.is_empty() && self.layouts().iter().any(|l| l.nodes().iter().any(is_gone))
+    }
+
+    /// The replica set of [`BUCKET`].
+    pub(crate) fn default_set(&self) -> ReplicaSet {
+        ReplicaSet::new(self.profile.copies, None).expect("a valid replica set")
+    }
+
+    /// The default replica set, and those of all generations of buckets that any node knows.
+    pub(crate) fn replica_sets(&self) -> Vec<ReplicaSet> {
+        let mut all = vec![Properties::default()];
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
+        for entry in nodes.flat_map(|node| node.inspect().buckets()) {
+            let older = entry.superseded.into_iter().flat_map(|older| older.used);
+            all.extend(older.filter_map(|(_, properties)| properties));
+            all.extend(entry.properties);
+        }
+        let mut sets = Vec::new();
+        for properties in all {
+            let set = properties.replica_set(self.profile.copies);
+            let set = set.expect("nodes have checked it");
+            if !sets.contains(&set) {
+                sets.push(set);
+            }
+        }
+        sets
+    }
+
+    /// The primaries of a partition according to one layout.
+    pub(crate) fn replicas_in(&self, layout: &Layout, partition: Partition) -> Vec<usize> {
+        let preference = layout.preference(partition, &self.default_set());
+        preference
+            .primaries
+            .iter()
+            .map(|id| id.0 as usize)
+            .collect()
+    }
+
+    /// The replicas of a key. Of each bucket, the last of these entries counts.
+    pub(crate) fn replicas_in_bucket(
+        &self,
+        buckets: &[BucketEntry],
+        bucket: &str,
+        key: &str,
+    ) -> Vec<usize> {
+        let entry = buckets.iter().rfind(|entry| entry.name == bucket);
+        let properties = entry.and_then(|entry| entry.properties.clone());
+        let properties = properties.unwrap_or_default();
+        let set = properties.replica_set(self.profile.copies);
+        let set = set.expect("nodes have checked it");
+        let grouping = Grouping::new(properties.kind.name(), properties.group_by.as_deref());
+        let (bucket, key) = grouping.placed_by(bucket, key);
+        let partition = self.settled_layout.partition_of(bucket, &key);
+        self.replicas_of_set(partition, &set)
+    }
+
+    /// The primaries of a key in all layouts that any node uses.
+    pub(crate) fn replicas_of(&self, key: &str) -> Vec<usize> {
+        self.replicas_of_partition(self.settled_layout.partition_of(BUCKET, key.as_bytes()))
+    }
+
+    /// The primaries of a partition in all layouts that any node uses, those of the latest first.
+    pub(crate) fn replicas_of_partition(&self, partition: Partition) -> Vec<usize> {
+        self.replicas_of_set(partition, &self.default_set())
+    }
+
+    /// The same for a bucket with this replica set.
+    fn replicas_of_set(&self, partition: Partition, set: &ReplicaSet) -> Vec<usize> {
+        // Nodes may use several layouts. Include the replicas of each.
+        let mut replicas = Vec::new();
+        for layout in self.layouts().iter().rev() {
+            let primaries = layout.preference(partition, set).primaries;
+            for replica in primaries.iter().map(|id| id.0 as usize) {
+                if !replicas.contains(&replica) {
+                    replicas.push(replica);
+                }
+            }
+        }
+        replicas
+    }
+
+    /// The generations to which a context of a bucket may belong, the likely ones first.
+    pub(crate) fn possible_generations(&self, bucket: &str) -> impl Iterator<Item = u32> {
+        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
+        nodes
+            .map(move |node| node.generation_of(bucket))
+            .chain(0..1 << 20)
+    }
+
+    /// A request for a layout with the nodes of all regions, or only of [`HOME`]. `None` if this
+    /// node is down, or if its latest layout already has these nodes.
+    pub(crate) fn layout_request(&self, node: usize, has_all_regions: bool) -> Option<Request> {
+        let newest = self.hosts[node].node.as_ref()?.layouts().newest();
+        let spec = |i| node_spec(i, 1, self.profile.regions, self.machines);
+        let mut nodes = Vec::from_iter((0..self.hosts.len()).map(spec));
+        nodes.retain(|node| has_all_regions || node.region == HOME);
+        (nodes.len() != newest.nodes().len()).then(|| {
+            Request::Apply(Box::new(ApplyLayout {
+                version: newest.version() + 1,
+                nodes,
+                dead: BTreeSet::new(),
+                accept_loss: false,
+                override_buckets: false,
+                level: None,
+                alterations: Vec::new(),
+            }))
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! Which faults a run may have, and which it has had. Faults record their effects here, so that
+//! workloads and checkers can waive guarantees without knowing the individual faults.
+
+use std::collections::BTreeSet;
+
+use FaultKind::{Corruption, LoseUnsyncedData, RecordLoss, Rollback};
+
+use crate::fault_model::{FaultKind, FaultModel};
+use crate::history::{Kind, Operation};
+use crate::losses::Loss;
+use crate::profile::Profile;
+
+/// The time after a node's start with another disk at which clients and faults aim, in
+/// microseconds.
+pub(crate) const STARTING_US: u64 = 1_500_000;
+
+/// The worst conditions of a whole run. Unlike the [`FaultModel`], it survives healing.
+pub(crate) struct FaultScope {
+    /// The fault kinds that may be injected.
+    pub(crate) kinds: Vec<FaultKind>,
+    /// Whether this seed has no faults, so that every message arrives soon.
+    pub(crate) is_calm: bool,
+    /// Whether a read before a write may fail, or take so long that the write goes on without it.
+    pub(crate) reads_may_fail: bool,
+    /// Whether operators may declare nodes dead.
+    pub(crate) may_declare_dead: bool,
+    /// Maximum time until a message is handled while faults happen, in microseconds.
+    pub(crate) late_us: u64,
+}
+
+impl FaultScope {
+    pub(super) fn new(profile: &Profile, faults: &FaultModel) -> Self {
+        let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
+        let loses_data = faults.kinds.iter().any(|kind| losses.contains(kind));
+        let has_operators = profile.changes || profile.restarts;
+        FaultScope {
+            kinds: faults.kinds.clone(),
+            is_calm: faults.is_none()
+                && !has_operators
+                && !profile.overload
+                && profile.focus.is_none(),
+            reads_may_fail: !faults.spares_reads() || has_operators,
+            may_declare_dead: profile.changes && !profile.restarts && !loses_data,
+            late_us: faults.late_ms() * 1_000,
+        }
+    }
+
+    /// Whether rows of disks may be corrupted or lost in this run.
+    pub(crate) fn may_corrupt(&self) -> bool {
+        let is_corrupting =
+            |a: &FaultKind| matches!(a, FaultKind::Corruption | FaultKind::RecordLoss);
+        self.kinds.iter().any(is_corrupting)
+    }
+}
+
+/// The effects of faults that clients, checkers and other faults must allow for.
+#[derive(Default)]
+pub(crate) struct FaultLog {
+    pub(crate) losses: Vec<Loss>,
+    /// The nodes that have ever lost data from their disks.
+    pub(crate) lost_disks: BTreeSet<usize>,
+    /// The node whose disk was replaced last.
+    pub(crate) replaced: Option<DiskReplacement>,
+    /// The permanent loss of several nodes, if any.
+    pub(crate) disaster: Option<Disaster>,
+    /// Nodes that were declared dead, may still run, and do not know it yet.
+    pub(crate) unaware_dead: BTreeSet<usize>,
+    /// When such a node last heard of it. 0 if none has.
+    pub(crate) heard_dead_at: u64,
+    /// The nodes whose clocks were ever wrong by more than the allowed skew. If there are any, the
+    /// expiry times of values are checked only after healing. The values of `lww` buckets are still
+    /// checked if there is only one such node, because that node notices that its clock is wrong.
+    pub(crate) clocks_jumped: BTreeSet<usize>,
+    /// From this time on, no answer of a node with a wrong clock is under way any more.
+    pub(crate) clocks_right_from: u64,
+    /// The node that the operator has restarted last, in the profile `restarts`.
+    pub(crate) restarted: Option<usize>,
+    /// When an operator last tried to change the layout.
+    pub(crate) applied_at: u64,
+    /// In the profile `lifecycle`, requests that begin from this time on meet only planned changes.
+    pub(crate) calm_from: u64,
+    /// The node that the last region pause has spared, and when the others have recovered from it.
+    pub(crate) region_pause: Option<(usize, u64)>,
+    /// When an outage of one link or of a minority last began or ended.
+    pub(crate) cut_changed_at: u64,
+}
+
+impl FaultLog {
+    pub(super) fn new() -> Self {
+        FaultLog {
+            clocks_right_from: u64::MAX,
+            ..FaultLog::default()
+        }
+    }
+
+    /// Records that a node may have lost data of any key.
+    pub(crate) fn record_loss(&mut self, at: u64, victim: usize) {
+        self.lost_disks.insert(victim);
+        self.losses.push(Loss { at, key: None });
+    }
+
+    /// Whether disks have lost data, which may include bucket tables and acknowledged puts.
+    pub(crate) fn has_lost_data(&self) -> bool {
+        !self.losses.is_empty() || !self.lost_disks.is_empty()
+    }
+
+    /// Whether the values at rest are unpredictable, because nodes are gone or clocks were wrong.
+    pub(crate) fn has_lost_track(&self) -> bool {
+        self.disaster.is_some() || !self.clocks_jumped.is_empty()
+    }
+
+    /// Whether the commands of a Redis client at this node must succeed now.
+    pub(crate) fn must_serve(&self, node: usize) -> bool {
+        self.restarted.is_some_and(|restarted| restarted != node)
+    }
+
+    /// The node that goes on during the present region pause of its region.
+    pub(crate) fn spared_by_region_pause(&self, now: u64) -> Option<usize> {
+        let (spared, until) = self.region_pause?;
+        (now < until).then_some(spared)
+    }
+}
+
+/// The permanent loss of several nodes, with their data.
+#[derive(Clone, Debug)]
+pub(crate) struct Disaster {
+    /// The time of the loss.
+    at: u64,
+    /// The keys that have lost a majority of their replicas according to some layout in use.
+    keys: BTreeSet<String>,
+}
+
+impl Disaster {
+    pub(crate) fn new(at: u64, keys: BTreeSet<String>) -> Self {
+        Disaster { at, keys }
+    }
+
+    pub(crate) fn is_before(&self, time: u64) -> bool {
+        self.at < time
+    }
+
+    /// Marks the earlier writes that may be lost: all bucket drops, all writes to these keys, and
+    /// all writes that fewer than two primaries certainly stored. The other copies of such a write
+    /// may have been on fallbacks that are lost too.
+    pub(crate) fn excuse(&self, history: &mut [Operation]) {
+        let before = history.iter_mut().filter(|op| op.start <= self.at);
+        for op in before.filter(|op| op.kind.is_write()) {
+            op.fragile |= op.kind == Kind::Drop || op.strict.0 < 2 || self.keys.contains(&op.key);
+        }
+    }
+}
+
+/// A node that starts with another disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DiskReplacement {
+    pub(crate) node: usize,
+    pub(crate) starts_at: u64,
+    /// Whether it gets all messages at first, except those about layouts.
+    pub(crate) has_late_layouts: bool,
+}
+
+impl DiskReplacement {
+    pub(crate) fn is_starting(self, now: u64) -> bool {
+        (self.starts_at..self.starts_at + STARTING_US).contains(&now)
+    }
+
+    /// Whether a message about layouts is lost on its way to this node.
+    pub(crate) fn misses_layouts(self, to: usize, now: u64) -> bool {
+        self.has_late_layouts && self.node == to && self.is_starting(now)
+    }
+}

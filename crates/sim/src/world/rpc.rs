@@ -1,0 +1,284 @@
+//! Carries client requests to nodes, through admission control, and their responses back.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_node::{Caller, Demand, Input, Output, Time, Verdict};
+use quorate_protocol::{Answer, Flow, Get, Header, Quorum, Refusal, Request};
+use rand::Rng;
+
+use super::actors::{Actors, Observation};
+use super::capacity::{ITERATION_US, WORK_US};
+use super::events::Event;
+use super::{CONNECTION_CHECK_US, SETTLE_US, World};
+use crate::profile::Mutant;
+use crate::requests::reading;
+
+/// The lower bits of a caller id count requests. The higher bits identify the workload.
+pub(crate) const CALLER_BITS: u32 = 44;
+/// The lowest caller id of the simulator's own requests.
+pub(crate) const OWN_CALLERS: u64 = 1 << 48;
+
+/// A request that a node has not answered yet.
+pub(crate) struct OpenRequest {
+    /// The node's epoch when it got the request.
+    pub(crate) epoch: u64,
+    pub(crate) at: u64,
+    pub(crate) request: Request,
+    /// Whether the client is gone, so that the node need not answer.
+    pub(crate) is_left: bool,
+}
+
+/// An answer at the moment when it leaves its node.
+pub(crate) struct NodeAnswer {
+    pub(crate) node: usize,
+    pub(crate) caller: u64,
+    pub(crate) answer: Answer,
+    /// When the node got the request, if that was a write.
+    pub(crate) written_at: Option<u64>,
+}
+
+/// The requests in flight, and the responses that no workload receives.
+#[derive(Default)]
+pub(crate) struct RequestTable {
+    /// The requests that nodes have not answered yet, by node and caller.
+    pub(crate) open: BTreeMap<(usize, u64), OpenRequest>,
+    /// The answers to requests that the simulator itself makes.
+    pub(crate) own_answers: BTreeMap<u64, Answer>,
+}
+
+impl World {
+    /// The nodes among which clients choose. A node that has just started with another disk gets
+    /// half of the requests.
+    pub(crate) fn client_nodes(&self) -> Vec<usize> {
+        let mut nodes = self.cluster.installed();
+        if let Some(replaced) = self
+            .fault_log
+            .replaced
+            .filter(|one| one.is_starting(self.now))
+        {
+            nodes.extend(vec![replaced.node; nodes.len()]);
+        }
+        nodes
+    }
+
+    /// A random node that is not permanently lost.
+    pub(crate) fn some_node(&mut self) -> usize {
+        loop {
+            let node = self.rng.random_range(0..self.cluster.hosts.len());
+            if !self.cluster.gone.contains(&node) {
+                return node;
+            }
+        }
+    }
+
+    /// Sends a request to a node. The request is lost if the node has stopped before it arrives.
+    pub(crate) fn send_request(
+        &mut self,
+        delay: u64,
+        node: usize,
+        caller: Caller,
+        header: Header,
+        request: Request,
+    ) {
+        let ask = Event::Ask {
+            node,
+            epoch: self.cluster.hosts[node].epoch,
+            caller,
+            header,
+            request: Box::new(request),
+        };
+        self.schedule(delay, ask);
+    }
+
+    /// Sends a request of the simulator itself. Returns the number under which its answer is kept.
+    pub(crate) fn send_own_request(&mut self, delay: u64, node: usize, request: Request) -> u64 {
+        let caller = OWN_CALLERS + self.queue.sequence();
+        self.send_request(delay, node, Caller(caller), Header::default(), request);
+        caller
+    }
+
+    /// Sends a client's request to a node.
+    pub(crate) fn ask(&mut self, node: usize, caller: u64, header: Header, request: Request) {
+        let delay = self.delay();
+        self.send_request(delay, node, Caller(caller), header, request);
+    }
+
+    /// Sends a request whose client waits for `patience_us`. See `Workload::on_return`.
+    pub(crate) fn call(
+        &mut self,
+        node: usize,
+        patience_us: u64,
+        caller: u64,
+        header: Header,
+        request: Request,
+    ) {
+        if self.cluster.running_epoch(node).is_none() {
+            // The node is down. The client learns at once that its request failed.
+            let refused = Some(Answer::Refused(Refusal::Draining));
+            return self.schedule(100, Event::Return(caller, refused));
+        }
+        self.schedule(patience_us, Event::Return(caller, None));
+        self.ask(node, caller, header, request);
+    }
+
+    /// Sends an answer to the client that waits for it.
+    pub(crate) fn return_answer(&mut self, caller: u64, answer: Answer) {
+        let delay = self.delay();
+        self.schedule(delay, Event::Return(caller, Some(answer)));
+    }
+
+    /// Sends a request to a random node, and runs until the node answers.
+    pub(crate) fn ask_and_wait(&mut self, request: Request) -> Option<Answer> {
+        let node = self.some_node();
+        let caller = self.send_own_request(0, node, request);
+        let is_answered = |world: &mut World| world.requests.own_answers.contains_key(&caller);
+        self.run_until(SETTLE_US, CONNECTION_CHECK_US, is_answered);
+        self.requests.own_answers.remove(&caller)
+    }
+
+    /// Reads a key from all replicas, and waits for the answer.
+    pub(crate) fn read_at_rest(&mut self, bucket: &str, key: &str) -> Option<Answer> {
+        self.ask_and_wait(Request::Get(Get::new(bucket, key, reading(Quorum::All))))
+    }
+
+    /// Gives a request to a node.
+    pub(super) fn ask_node(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
+        if let Request::Notify(notify) = request {
+            let now = self.elapsed();
+            self.cluster.hosts[i]
+                .backlogs
+                .ask(now, caller.0, notify.action);
+            return self.answer_notify_requests(i);
+        }
+        let asked = OpenRequest {
+            epoch: self.cluster.hosts[i].epoch,
+            at: self.now,
+            request: request.clone(),
+            is_left: false,
+        };
+        self.requests.open.insert((i, caller.0), asked);
+        self.admit(i, caller, header, request);
+    }
+
+    /// Passes a request to a node, through admission control. Each workload is a flow.
+    fn admit(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
+        let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
+        let is_limited = caller.0 < OWN_CALLERS && self.profile.mutant != Some(Mutant::AdmitAll);
+        if let Some(capacity) = self.cluster.capacities.get_mut(i).filter(|_| is_limited)
+            && let Some(demand) = Demand::of(flow, &header, &request)
+        {
+            capacity.permits.insert(caller, None);
+            capacity
+                .admission
+                .push(Time(self.now), demand, (caller, header, request));
+        } else {
+            self.input(i, Input::Request(caller, header, request));
+        }
+    }
+
+    /// Whether a node has more events than one iteration handles. Always false without faults.
+    pub(super) fn has_backlog(&self, i: usize) -> bool {
+        let mut events = self
+            .cluster
+            .capacities
+            .get(i)
+            .into_iter()
+            .flat_map(|of| &of.events);
+        let oldest = events.find(|(_, event)| !matches!(event, Event::Wake { .. }));
+        self.profile.faults && oldest.is_some_and(|(arrived, _)| arrived + ITERATION_US < self.now)
+    }
+
+    pub(super) fn poll_admission(&mut self, i: usize) {
+        let has_backlog = self.has_backlog(i);
+        loop {
+            let capacity = &mut self.cluster.capacities[i];
+            let may_begin = !has_backlog || capacity.admitted_at + ITERATION_US <= self.now;
+            let Some(verdict) = capacity.admission.poll(Time(self.now), may_begin) else {
+                return;
+            };
+            match verdict {
+                Verdict::Admitted((caller, header, request), permit) => {
+                    let Some(open) = capacity.permits.get_mut(&caller) else {
+                        capacity.admission.cancel(permit);
+                        continue;
+                    };
+                    capacity
+                        .admission
+                        .charge(&permit, Duration::from_micros(WORK_US));
+                    *open = Some(permit);
+                    capacity.admitted_at = self.now;
+                    self.input(i, Input::Request(caller, header, request));
+                }
+                Verdict::Shed((caller, ..)) => {
+                    self.count("request shed");
+                    self.output(
+                        i,
+                        Output::Answer(caller, Answer::Refused(Refusal::Overloaded)),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Tells a node that the client of a request is gone.
+    pub(super) fn leave(&mut self, i: usize, epoch: u64, caller: Caller) {
+        if self.cluster.running_epoch(i) == Some(epoch) {
+            self.count("client left");
+            if let Some(asked) = self.requests.open.get_mut(&(i, caller.0)) {
+                asked.is_left = true;
+            }
+            if let Some(capacity) = self.cluster.capacities.get_mut(i) {
+                capacity.finish(self.now, caller, None);
+            }
+            self.input(i, Input::ClientsGone([caller].into()));
+        }
+    }
+
+    /// Closes a request, and routes its response to the caller.
+    pub(super) fn respond(&mut self, node: usize, caller: Caller, answer: Answer) {
+        if let Some(capacity) = self.cluster.capacities.get_mut(node) {
+            capacity.finish(self.now, caller, Some(&answer));
+        }
+        let Caller(caller) = caller;
+        let request = self.requests.open.remove(&(node, caller));
+        let write = request.as_ref().filter(|open| open.request.is_write());
+        let answered = NodeAnswer {
+            node,
+            caller,
+            answer,
+            written_at: write.map(|open| open.at),
+        };
+        self.publish(Observation::Responded(&answered, request.as_ref()));
+        if caller >= OWN_CALLERS {
+            self.requests.own_answers.insert(caller, answered.answer);
+        } else {
+            Actors::with_workload(self, caller, |of, world| of.on_answer(world, answered));
+        }
+    }
+
+    /// Sends the answers that a node's backlogs have, and tells the node which buckets have
+    /// listeners.
+    pub(super) fn answer_notify_requests(&mut self, i: usize) {
+        let (now, host) = (self.elapsed(), &mut self.cluster.hosts[i]);
+        let Some(node) = host.node.as_mut().filter(|_| !host.paused) else {
+            return;
+        };
+        let version = node.described_layout().version();
+        let answers = host
+            .backlogs
+            .answers(now, version, |b| node.generation_of(b));
+        if let Some(buckets) = host.backlogs.take_listened() {
+            node.listen_to(buckets);
+        }
+        for (caller, answer) in answers {
+            let answered = NodeAnswer {
+                node: i,
+                caller,
+                answer,
+                written_at: None,
+            };
+            Actors::with_workload(self, caller, |of, world| of.on_answer(world, answered));
+        }
+    }
+}
