@@ -62,9 +62,9 @@ fn administrative_requests_are_logged_with_their_outcome() {
     let (mut cluster, _) = start_redis(1, &OPTIONS);
     cluster.ok(&["bucket", "create", "carts"]);
     assert_ne!(cluster.cli(&["bucket", "create", "carts"]).code, Some(0));
-    cluster.ok(&["bucket", "delete", "carts", "--confirm", "carts"]);
+    cluster.ok(&["bucket", "drop", "carts", "--confirm", "carts"]);
     let invalid = "x".repeat(300);
-    let failed = cluster.cli(&["bucket", "delete", &invalid, "--confirm", &invalid]);
+    let failed = cluster.cli(&["bucket", "drop", &invalid, "--confirm", &invalid]);
     assert_ne!(failed.code, Some(0));
     create_token(&cluster, "shop");
     create_token(&cluster, "importer");

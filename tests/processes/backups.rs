@@ -309,7 +309,7 @@ fn with_a_node_down_a_bucket_fails_alone() {
         let _ = cli(
             &cluster,
             0,
-            &format!("bucket delete {bucket} --confirm {bucket}"),
+            &format!("bucket drop {bucket} --confirm {bucket}"),
         );
     }
     let restored = from(1, "restore");

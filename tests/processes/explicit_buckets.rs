@@ -23,7 +23,7 @@ fn back_up(cluster: &Cluster) -> String {
 
 fn drop_buckets(cluster: &Cluster, buckets: &[&str]) {
     for name in buckets {
-        run(cluster, &format!("bucket delete {name} --confirm {name}"));
+        run(cluster, &format!("bucket drop {name} --confirm {name}"));
     }
 }
 

@@ -90,7 +90,7 @@ impl Entry {
                 let line = match operation {
                     Operation::Read => format!("get t{number} k"),
                     Operation::Write => format!("put t{number} k 1"),
-                    Operation::Erase => format!("bucket delete t{number} --confirm t{number}"),
+                    Operation::Erase => format!("bucket drop t{number} --confirm t{number}"),
                     Operation::CreateSet => format!("bucket create t{number} --n 1"),
                 };
                 let mut command = quorate_tests::quorate_command();

@@ -29,11 +29,7 @@ fn assert_has(cluster: &Cluster, node: u16, bucket: &str, value: &str) {
 
 fn drop_buckets(cluster: &Cluster, buckets: &[&str]) {
     for name in buckets {
-        run(
-            cluster,
-            0,
-            &format!("bucket delete {name} --confirm {name}"),
-        );
+        run(cluster, 0, &format!("bucket drop {name} --confirm {name}"));
     }
 }
 

@@ -309,7 +309,7 @@ fn an_import_creates_the_bucket_as_it_was() {
     let (before, out) = (show(), cluster.dir().join("out"));
     let export = ["export", "tags", "--file", text(&out)];
     cluster.ok(&export);
-    let drop = ["bucket", "delete", "tags", "--confirm", "tags"];
+    let drop = ["bucket", "drop", "tags", "--confirm", "tags"];
     cluster.ok(&drop);
     let imported = cluster.ok(&["import", text(&out)]);
     assert!(
@@ -351,7 +351,7 @@ fn a_bucket_with_groups_is_listed_exported_and_imported() {
     let out = cluster.dir().join("out");
     let export = ["export", "orders", "--file", text(&out)];
     cluster.ok(&export);
-    let drop = ["bucket", "delete", "orders", "--confirm", "orders"];
+    let drop = ["bucket", "drop", "orders", "--confirm", "orders"];
     cluster.ok(&drop);
     cluster.ok(&["import", text(&out)]);
     assert_eq!(last(), "ada/3\ttea\nada/2\ttea\n");
@@ -402,7 +402,7 @@ fn a_put_that_a_creation_has_missed_is_named_and_exported() {
     cluster.ok(&["export", NAME, "--r", "all", "--file", text(&out)]);
     cluster.ok(&["import", text(&out), "--bucket", "saved"]);
     assert!(prints(&["export", "saved"], "raced"));
-    cluster.ok(&["bucket", "delete", NAME, "--confirm", NAME]);
+    cluster.ok(&["bucket", "drop", NAME, "--confirm", NAME]);
     assert!(wait_until(START_MAX, || !prints(&["status"], NAME)));
 }
 
@@ -435,7 +435,7 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
     cluster.ok(&["put", "b", "one", "v", "--ttl", "none"]);
     let out = cluster.dir().join("out");
     cluster.ok(&["export", "b", "--file", text(&out)]);
-    let drop = ["bucket", "delete", "b", "--confirm", "b"];
+    let drop = ["bucket", "drop", "b", "--confirm", "b"];
     cluster.ok(&drop);
     let import = || {
         let arguments = ["import", text(&out), "-o", "json"];

@@ -202,7 +202,7 @@ fn a_stream_reports_a_drop_and_is_closed_when_its_frontend_stops() {
     let followers = urls.map(|url| Follower::over_http(url, None));
     let expect = |values: Json| followers.iter().for_each(|one| one.expect(&values));
     expect(json!({"ada": ["milk"]}));
-    cluster.ok(&["bucket", "delete", "carts", "--confirm", "carts"]);
+    cluster.ok(&["bucket", "drop", "carts", "--confirm", "carts"]);
     expect(json!({}));
     cluster.ok(&["put", "carts", "ada", "bread"]);
     expect(json!({"ada": ["bread"]}));

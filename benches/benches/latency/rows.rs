@@ -252,7 +252,7 @@ pub(crate) fn drop_bucket(nodes: &mut Nodes, calm_p99: f64) -> Run {
     nodes.settle();
     during(start_calm(nodes), calm_p99, "drop", |_| {
         await_rise(nodes, "quorate_dropped_buckets_purged_total", 1, || {
-            nodes.run("bucket delete old --confirm old");
+            nodes.run("bucket drop old --confirm old");
         });
     })
 }

@@ -211,7 +211,7 @@ fn drop_bucket(keys: u64) {
     Data::new(Groups::Many, 100).load(&nodes, 0..keys);
     let goal = empty + (print_space("loaded") - empty) / 10.0;
     let (began, cpu_before) = (Instant::now(), cpu_of(nodes.pids()));
-    nodes.run(&format!("bucket delete {BUCKET} --confirm {BUCKET}"));
+    nodes.run(&format!("bucket drop {BUCKET} --confirm {BUCKET}"));
     let seconds = nodes.wait("freeing space", began, || {
         let used = du_mb();
         (used > goal).then(|| format!("{used:.0} MB"))

@@ -102,7 +102,7 @@ pub(crate) fn measure(keys: u64) {
 
     let purged = |node| nodes.metric(node, "quorate_dropped_buckets_purged_total");
     let before = ALL.map(|node| (node, purged(node)));
-    nodes.run(&format!("bucket delete {BUCKET} --confirm {BUCKET}"));
+    nodes.run(&format!("bucket drop {BUCKET} --confirm {BUCKET}"));
     let done = || {
         before
             .iter()

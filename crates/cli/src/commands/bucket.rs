@@ -45,7 +45,7 @@ enum Action {
     /// Drop a bucket with everything in it
     ///
     /// The name can be used again at once. No node returns any of the old data.
-    Delete(Delete),
+    Drop(DropBucket),
 }
 
 #[derive(Args)]
@@ -64,7 +64,7 @@ struct List {
 }
 
 #[derive(Args)]
-struct Delete {
+struct DropBucket {
     /// The bucket
     bucket: String,
 
@@ -241,12 +241,12 @@ impl Bucket {
                 })?;
                 list(&buckets, format)
             }
-            Action::Delete(delete) => delete.run(format),
+            Action::Drop(command) => command.run(format),
         }
     }
 }
 
-impl Delete {
+impl DropBucket {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.confirm != self.bucket {
             return Err(Failure::Usage(format!(

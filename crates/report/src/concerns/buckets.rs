@@ -34,7 +34,7 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = String>
         format!(
             "Bucket '{}' was in use when it was created. Writes that raced with the creation, if \
              any, are in '{name}'. When all nodes are up, save them with `quorate export --r \
-             all`. Then remove that name with `quorate bucket delete`.",
+             all`. Then remove that name with `quorate bucket drop`.",
             Superseded::bucket_of(name)
         )
     })
