@@ -64,8 +64,9 @@ impl std::str::FromStr for Quorum {
     type Err = String;
 
     /// Parses what users write: a number, `one`, `quorum`, `all`, `local_quorum` or `each_quorum`.
+    /// Names are case-insensitive.
     fn from_str(text: &str) -> Result<Self, String> {
-        Ok(match text {
+        Ok(match text.to_ascii_lowercase().as_str() {
             "one" => Quorum::Count(1),
             "quorum" => Quorum::Majority,
             "all" => Quorum::All,

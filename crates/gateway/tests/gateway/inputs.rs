@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::{Request as HttpRequest, StatusCode};
 use bytes::Bytes;
 use quorate_gateway::{AccessRules, Backend, BoxFuture, Experiment, Limits, router};
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Answer, Header, Quorum, Refusal, Request};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
 
@@ -575,4 +575,13 @@ async fn headers_of_browsers_and_proxies_are_accepted() {
         let delete = HttpRequest::delete("/v1/buckets/b/keys/k").body(Body::from_stream(chunks));
         http.send(delete.unwrap()).await.is(status);
     }
+}
+
+#[tokio::test]
+async fn quorum_names_are_case_insensitive() {
+    let http = Http::new();
+    http.put("/v1/buckets/b/keys/k?w=QUORUM&degraded=ONE", "v")
+        .await
+        .is(204);
+    assert_eq!(http.store.last_write().1.w, Some(Quorum::Majority));
 }

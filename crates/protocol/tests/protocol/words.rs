@@ -12,6 +12,7 @@ proptest! {
     #[test]
     fn other_words_are_refused(text in ".{0,12}") {
         if let Ok(quorum) = text.parse::<Quorum>() {
+            let text = text.to_ascii_lowercase();
             prop_assert!(quorum.to_string() == text || text == "one" || text.parse::<u8>().is_ok());
         }
     }
@@ -31,6 +32,7 @@ fn quorums_have_the_documented_names() {
     ];
     for (name, quorum) in names {
         assert_eq!(name.parse::<Quorum>().unwrap(), quorum);
+        assert_eq!(name.to_uppercase().parse::<Quorum>().unwrap(), quorum);
     }
     for wrong in [
         "",
@@ -38,7 +40,6 @@ fn quorums_have_the_documented_names() {
         "256",
         "-1",
         "1.5",
-        "Quorum",
         "majority",
         " all",
         "99999999999",

@@ -495,7 +495,7 @@ impl<'a> ParamValue<'a> {
     }
 
     fn degraded(self) -> Result<bool, ParamError> {
-        match self.value {
+        match self.value.to_ascii_lowercase().as_str() {
             "one" => Ok(true),
             _ => Err(self.malformed("one")),
         }
