@@ -585,3 +585,18 @@ async fn quorum_names_are_case_insensitive() {
         .is(204);
     assert_eq!(http.store.last_write().1.w, Some(Quorum::Majority));
 }
+
+#[tokio::test]
+async fn writes_reject_an_idempotency_key() {
+    for case in Table::new().await.cases {
+        for name in ["idempotency-key", "x-idempotency-key"] {
+            let key = Input::new(Place::Header, name, json!("order-17"));
+            let outcome = case.send(&[&key], true).await;
+            let is_write = !matches!(&*case.method, "GET" | "HEAD");
+            assert_eq!(outcome.is_refused(), is_write, "{case:?}");
+            if is_write {
+                assert!(String::from_utf8_lossy(&outcome.body).contains("'op_id'"));
+            }
+        }
+    }
+}

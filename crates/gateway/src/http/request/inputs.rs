@@ -35,6 +35,8 @@ pub(crate) enum Header {
     Meta,
     LastEventId,
     ContentEncoding,
+    /// Unsupported. Ignoring it would let the client assume that a write is safe to retry.
+    IdempotencyKey,
     /// Every route takes it.
     Common,
     /// No route takes it. It may be a typo, or a header of responses.
@@ -54,6 +56,7 @@ impl Header {
             "quorate-context" => Header::Context,
             "last-event-id" => Header::LastEventId,
             "content-encoding" => Header::ContentEncoding,
+            "idempotency-key" | "x-idempotency-key" => Header::IdempotencyKey,
             // Many libraries send a content type even without a body.
             "authorization" | "content-type" | "quorate-request-id" => Header::Common,
             "content-range" => Header::Unknown,
@@ -94,6 +97,13 @@ impl Header {
             Header::Range | Header::IfRange => (Malformed, "Only the get of a value has ranges"),
             Header::LastEventId => (Malformed, "Only a watch takes it"),
             Header::ContentEncoding => (Malformed, "This request has no body"),
+            Header::IdempotencyKey => {
+                return Problem::malformed(format!(
+                    "Unsupported header '{name}': it would not deduplicate retries; the request \
+                     was not applied. Remove it, and use the body member 'op_id' for an increment, \
+                     or a condition such as 'if-match' for other writes."
+                ));
+            }
             Header::Common | Header::Unknown => (Malformed, "No request has this header"),
         };
         let name = params::shorten(name.as_str());
@@ -185,6 +195,8 @@ impl Inputs {
             Header::ContentEncoding => self.has_body,
             // Caches send it by themselves. Without a date, every answer counts as modified.
             Header::IfModifiedSince => method.is_safe(),
+            // Reads are always safe to retry.
+            Header::IdempotencyKey => method.is_safe(),
             _ => self.headers.contains(&header),
         }
     }
