@@ -17,6 +17,21 @@ const PREFIX: &str = "QUORATE_";
 /// It has no key.
 const TEST_INTERVAL: &str = "QUORATE_TEST_INTERVAL";
 
+/// Variables of the CLI, scripts and tests, without [`PREFIX`]. A server may inherit them from the
+/// user's shell, so they do not count as misspelled settings.
+const TOOL_VARIABLES: &[&str] = &[
+    "BASELINE",
+    "BINARY",
+    "CONFIG",
+    "ENDPOINT",
+    "FENCING_TOKEN",
+    "LOG",
+    "REGION",
+    "SSH",
+    "URL",
+];
+const TOOL_PREFIXES: &[&str] = &["FAULTS_", "SIM_", "TEST_", "UPDATE_"];
+
 /// The settings of a node, by key.
 pub(super) type Settings = BTreeMap<&'static str, Setting>;
 
@@ -138,11 +153,8 @@ fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> 
     if let Some(key) = KEYS.iter().find(|key| key.variable() == variable) {
         return Ok(Some(key));
     }
-    let is_for_a_command = ["CONFIG", "ENDPOINT", "FENCING_TOKEN", "LOG", "REGION"].contains(&name)
-        || variable == TEST_INTERVAL
-        || name.starts_with("SIM_")
-        || name.starts_with("FAULTS_")
-        || name.starts_with("UPDATE_");
+    let is_tool_variable = TOOL_VARIABLES.contains(&name)
+        || TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     // Kubernetes sets these for every service whose name begins with "quorate".
     let is_of_a_service = name == "PORT"
         || name.starts_with("PORT_")
@@ -150,7 +162,7 @@ fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> 
         || name.contains("_SERVICE_")
         || name.contains("_PORT_")
         || name.ends_with("_PORT");
-    if is_for_a_command || is_of_a_service {
+    if is_tool_variable || is_of_a_service {
         return Ok(None);
     }
     Err(ConfigError::UnknownKey {
@@ -297,6 +309,31 @@ mod tests {
 
     use super::*;
     use crate::config::size;
+
+    /// Collects the `QUORATE_…` variables that a file or directory tree mentions.
+    fn collect_variables(path: &Path, variables: &mut BTreeSet<String>) {
+        if path.is_dir() {
+            for entry in path.read_dir().unwrap() {
+                collect_variables(&entry.unwrap().path(), variables);
+            }
+        } else if let Ok(text) = std::fs::read_to_string(path) {
+            let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+            let names = words.filter(|word| word.starts_with(PREFIX) && !word.ends_with('_'));
+            variables.extend(names.map(str::to_owned));
+        }
+    }
+
+    #[test]
+    fn all_documented_variables_are_accepted() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let mut variables = BTreeSet::new();
+        for path in ["README.md", "CONTRIBUTING.md", "benches", "docs", "scripts"] {
+            collect_variables(&root.join(path), &mut variables);
+        }
+        assert!(variables.contains("QUORATE_SSH"));
+        variables.retain(|variable| key_of_variable(variable).is_err());
+        assert!(variables.is_empty(), "these stop a server: {variables:?}");
+    }
 
     #[test]
     fn defaults_and_variable_names_are_consistent() {
