@@ -57,9 +57,10 @@ fn a_key_is_put_read_resolved_and_deleted() {
         "by=me",
     ])
     .expect(0);
-    let table = cli(&["get", "b", "k"]).expect(0);
+    let table = cli(&["get", "b", "k"]).expect(6);
+    assert!(table.stdout.is_empty(), "{table:?}");
     assert!(
-        table.text().contains("first") && table.text().contains("second"),
+        table.stderr.contains("first") && table.stderr.contains("second"),
         "{table:?}"
     );
     assert!(table.stderr.contains("--context"), "{table:?}");
@@ -72,7 +73,7 @@ fn a_key_is_put_read_resolved_and_deleted() {
         .expect("the second sibling");
     assert_eq!(second["content_type"], "text/plain");
     assert_eq!(second["meta"]["by"], "me");
-    let _ = cli(&["get", "b", "k", "--file", "/dev/null"]).expect(1);
+    let _ = cli(&["get", "b", "k", "--file", "/dev/null"]).expect(6);
 
     // A put with the context of both siblings replaces both.
     let context = shown["context"].as_str().expect("a context");
@@ -132,6 +133,14 @@ fn a_key_is_put_read_resolved_and_deleted() {
         "{forgotten:?}"
     );
     let _ = cli(&["put", "b", "empty", "--file", "-", "--ttl", "60"]).expect(0);
+
+    for line in ["put b file v --if-absent", "delete b k --if-present"] {
+        let words = Vec::from_iter(line.split(' '));
+        let _ = cli(&words).expect(4);
+        let help = cli(&[words[0], "--help"]);
+        let help = Vec::from_iter(help.text().split_whitespace()).join(" ");
+        assert!(help.contains("exit code is 4"), "{help}");
+    }
 
     // Exit code 1: the cluster rejects the request. Exit code 2: wrong usage.
     let refused = cli(&["put", "b", "k", "v", "--w", "4"]).expect(1);

@@ -97,7 +97,7 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
     swap_files();
     stage_joins(&mut cluster, &[(4, "local")]);
     complete(&cluster);
-    assert_says(&run(&cluster, 0, "get b k --r all"), "newer");
+    assert_says(&run(&cluster, 0, "get b k --r all -o json"), "newer");
 
     // The old certificate stays revoked, although its id belongs to a member again.
     cluster.kill_node(4);

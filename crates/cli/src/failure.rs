@@ -23,6 +23,8 @@ pub(crate) enum Failure {
     NotFound(String),
     /// The condition of a write does not hold, so nothing was written. Exit code 4.
     Condition(String),
+    /// A single value was requested, but the key has siblings. Exit code 6.
+    Siblings(String),
     /// As [`Failure::Failed`], but the output already describes the failure.
     Reported,
     /// The exit code of `quorate lock`, which has no message.
@@ -35,6 +37,7 @@ impl fmt::Display for Failure {
             Failure::Failed(what)
             | Failure::Usage(what)
             | Failure::NotFound(what)
+            | Failure::Siblings(what)
             | Failure::Condition(what) => f.write_str(what),
             Failure::Reported | Failure::Exit(_) => Ok(()),
         }
@@ -72,6 +75,7 @@ impl Failure {
             Failure::Usage(_) => 2,
             Failure::NotFound(_) => 3,
             Failure::Condition(_) => 4,
+            Failure::Siblings(_) => 6,
             Failure::Exit(code) => *code,
         })
     }
@@ -79,7 +83,10 @@ impl Failure {
     /// Prints the message to standard error. If that fails, only the exit code remains.
     pub(crate) fn report(&self) {
         match self {
-            Failure::Failed(what) | Failure::Usage(what) | Failure::Condition(what) => {
+            Failure::Failed(what)
+            | Failure::Usage(what)
+            | Failure::Condition(what)
+            | Failure::Siblings(what) => {
                 remark(&format!("error: {what}"));
             }
             Failure::NotFound(what) => remark(what),

@@ -1,9 +1,7 @@
 //! The `quorate` command-line program.
 //!
 //! Each command is a file under `commands`. Results go to standard output, in the format that `-o`
-//! selects. All other messages go to standard error. The exit code is 0 on success, 1 if something
-//! was refused or failed, 2 for wrong usage, and 3 if a key or another requested object does not
-//! exist.
+//! selects. All other messages go to standard error. [`Failure`] defines the exit codes.
 
 mod cluster;
 mod commands;
@@ -45,7 +43,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
     subcommand_required = true,
     arg_required_else_help = true,
     after_help = "Exit codes: 0 success, 1 refused or failed, 2 wrong usage, 3 not found, \
-                  4 the condition of a write does not hold. \
+                  4 condition failed, 5 lock lease lost, 6 key has siblings. \
                   Durations are written 250ms, 2s, 1h30m."
 )]
 struct Cli {

@@ -15,7 +15,7 @@ use crate::request::KeyArgs;
 /// With the context of a get, it deletes exactly the values that the get returned. Values written
 /// since then stay. Without a context, it deletes the values that a read quorum returns now.
 /// Deleting an absent key is not an error, unless a condition says so. If a condition does not
-/// hold, nothing changes and the exit code is 1.
+/// hold, nothing changes and the exit code is 4.
 #[derive(clap::Args)]
 pub(crate) struct Delete {
     #[command(flatten)]

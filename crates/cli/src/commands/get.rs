@@ -16,10 +16,11 @@ use crate::request::KeyArgs;
 /// Read a key
 ///
 /// A single value is printed unchanged, byte for byte. Only in a terminal, a line break follows,
-/// and control characters are escaped. Siblings are printed as a table with their context and the
-/// beginning of each value. -o json shows everything, also for a single value. Counters, sets and
-/// maps are printed as by their own commands, and the values of Redis clients as JSON. The exit
-/// code is 3 if the key is absent.
+/// and control characters are escaped. Counters, sets and maps are printed as by their own
+/// commands, and the values of Redis clients as JSON. The exit code is 3 if the key is absent.
+///
+/// If the key has siblings, they are listed on standard error and the exit code is 6. With -o json,
+/// all siblings are printed with their context and metadata, and the exit code is 0.
 #[derive(clap::Args)]
 pub(crate) struct Get {
     #[command(flatten)]
@@ -114,17 +115,13 @@ impl Get {
                 let written = fs::write(file, &single.value.data);
                 written.map_err(|error| Failure::io(format!("write {}", file.display()), &error))
             }
-            (siblings, Some(_)) => Err(Failure::new(format!(
-                "the key has {} siblings, but a file can hold only one value: -o json shows all",
-                siblings.len()
-            ))),
             (_, None) if format == Format::Json => Ok(()),
             ([single], None) => output::value(&single.value.data),
-            (siblings, None) => self.print_siblings(siblings, &output::context_text(&context)),
+            (siblings, _) => Err(self.siblings_error(siblings, &output::context_text(&context))),
         }
     }
 
-    fn print_siblings(&self, siblings: &[FoundValue], context: &str) -> Result<(), Failure> {
+    fn siblings_error(&self, siblings: &[FoundValue], context: &str) -> Failure {
         let mut table = output::table(&["DOT", "BYTES", "CONTENT-TYPE", "VALUE"]);
         for sibling in siblings {
             let value = &sibling.value;
@@ -135,16 +132,15 @@ impl Get {
                 excerpt(&value.data),
             ]);
         }
-        output::lines(&table.trim_fmt())?;
-        output::line(&format!("context {context}"))?;
-        output::remark(&format!(
-            "{} siblings, from concurrent writes. To replace them by one value:\n\
+        Failure::Siblings(format!(
+            "key has {} siblings from concurrent writes\n{}\n\
+             Read them with -o json, then store the merged value:\n\
              \x20 quorate put {} {} VALUE --context {context}",
             siblings.len(),
+            table.trim_fmt(),
             output::shell_word(&self.at.bucket),
             output::shell_word(&self.at.key)
-        ));
-        Ok(())
+        ))
     }
 }
 

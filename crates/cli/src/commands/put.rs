@@ -20,7 +20,7 @@ use crate::request::KeyArgs;
 /// context of a get, it replaces only the values that the get returned. With --context none, it
 /// replaces nothing.
 ///
-/// With a condition, the value is stored only if the condition holds. Otherwise the exit code is 1.
+/// With a condition, the value is stored only if the condition holds. Otherwise the exit code is 4.
 /// If several clients put with the same condition at the same time, only one succeeds. While nodes
 /// fail or are cut off from each other, two can succeed, and leave siblings.
 ///
