@@ -16,6 +16,7 @@ mod ca_rotation;
 mod certificate_files;
 mod certificates;
 mod client_limits;
+mod command_guidance;
 mod commands;
 mod common;
 mod containers;

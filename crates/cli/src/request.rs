@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{Bucket, Error, ExplainRequest, Explained};
-use quorate_protocol::{Explanation, Options};
+use quorate_protocol::{BucketAction, BucketKind, Explanation, Options, TIMEOUT_DEFAULT};
 
 use crate::explain;
 use crate::failure::Failure;
@@ -40,6 +40,10 @@ pub(crate) struct KeyArgs {
 
     #[command(flatten)]
     cluster: ClusterArgs,
+
+    /// The bucket kind to verify before sending the request.
+    #[arg(skip)]
+    pub(crate) expected_kind: Option<BucketKind>,
 }
 
 impl KeyArgs {
@@ -62,6 +66,9 @@ impl KeyArgs {
         };
         let (result, explanation) = runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
+            if let Some(kind) = self.expected_kind {
+                self.check_kind(&bucket, kind).await?;
+            }
             let request = build(bucket, options, self.timeout.timeout);
             Ok(if self.explain {
                 let explained = explain(request).await;
@@ -74,6 +81,24 @@ impl KeyArgs {
             })
         })?;
         explain::report(result, explanation, format, &self.bucket, &self.key)
+    }
+
+    /// Fails if the bucket was created with another kind. Gets and deletes of CRDTs carry no kind,
+    /// so the node cannot check it.
+    async fn check_kind(&self, bucket: &Bucket, expected: BucketKind) -> Result<(), Failure> {
+        let timeout = self.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT);
+        let actual = tokio::time::timeout(timeout, bucket.manage(BucketAction::Show))
+            .await
+            .map_err(|_| Failure::new("bucket lookup timed out; the request was not sent"))?
+            .map_err(|error| Failure::of_request(&error))?;
+        if actual.has_fixed_kind() && actual.kind != expected.name() {
+            return Err(Failure::new(format!(
+                "wrong bucket kind: '{}' has kind {}, expected {expected}; check the bucket name \
+                 with `quorate bucket list`",
+                self.bucket, actual.kind
+            )));
+        }
+        Ok(())
     }
 
     /// The error for a key without a value.

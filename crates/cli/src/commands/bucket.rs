@@ -5,7 +5,7 @@ use quorate_client::internal::refusal;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Refusal, ttl_text,
+    Refusal, Superseded, ttl_text,
 };
 use quorate_ring::{Layout, Replication, is_given_set_name};
 use serde_json::json;
@@ -36,6 +36,8 @@ enum Action {
     /// Create a bucket with its own properties
     Create(Change),
     /// Show a bucket's properties
+    ///
+    /// The exit code is 3 if the bucket does not exist.
     #[command(alias = "describe")]
     Show(Show),
     /// Change properties of a bucket that was created
@@ -220,6 +222,11 @@ impl Bucket {
                 }
                 let bucket = runtime::block_on(async {
                     let client = change.cluster.connect().await?;
+                    if changes.n.is_some() || changes.regions.is_some() {
+                        check_replication_update(
+                            &describe_existing(&client, &change.bucket).await?,
+                        )?;
+                    }
                     let updated = client.bucket(change.bucket);
                     let updated = updated.manage(BucketAction::Update(changes)).await;
                     updated.map_err(not_found)
@@ -229,8 +236,7 @@ impl Bucket {
             Action::Show(Show { bucket, cluster }) => {
                 let bucket = runtime::block_on(async {
                     let client = cluster.connect().await?;
-                    let shown = client.bucket(bucket).manage(BucketAction::Show).await;
-                    shown.map_err(Failure::new)
+                    describe_existing(&client, &bucket).await
                 })?;
                 show(&bucket, format)
             }
@@ -257,13 +263,44 @@ impl DropBucket {
         let bucket = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let dropped = client.bucket(self.bucket).manage(BucketAction::Drop).await;
-            dropped.map_err(Failure::new)
+            dropped.map_err(not_found)
         })?;
         match format {
             Format::Json => output::json(&BucketDocument::from(&bucket)),
             Format::Table => Ok(()),
         }
     }
+}
+
+/// Describes a bucket, and fails if it does not exist. Nodes return the defaults for any name.
+async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescription, Failure> {
+    let bucket = client.bucket(name).manage(BucketAction::Show).await;
+    let bucket = bucket.map_err(not_found)?;
+    if bucket.has_fixed_kind() || bucket.version > 0 || Superseded::parse_name(name).is_some() {
+        return Ok(bucket);
+    }
+    // The node may not know of the first write yet. This check is best effort, because listing
+    // needs a quorum and the `read` role.
+    let keys = client.bucket(name).keys().limit(1).await;
+    if keys.is_ok_and(|keys| !keys.is_empty()) {
+        return Ok(bucket);
+    }
+    Err(Failure::NotFound(format!(
+        "bucket not found: '{name}'; run `quorate bucket list` to see the existing buckets"
+    )))
+}
+
+/// Rejects `--n` and `--regions` for an implicitly created bucket. The node would advise creating
+/// it first, but that cannot change the replication of existing keys.
+fn check_replication_update(bucket: &BucketDescription) -> Result<(), Failure> {
+    if bucket.has_fixed_kind() {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "cannot change replication per bucket: '{0}' inherits n and regions from replica set \
+         '{1}'; run `quorate replica-set alter {1}` to change them for all its buckets",
+        bucket.name, bucket.replica_set
+    )))
 }
 
 /// The buckets that were created or written to.

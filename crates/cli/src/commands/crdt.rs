@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use quorate_client::{Bucket, ChangeRequest, Changed, FencedRequest, ShowRequest, Shown};
 use quorate_crdt::json::Request;
 use quorate_crdt::{Bound, Field, Operation, Value};
-use quorate_protocol::{Explanation, Lifetime, timestamp_text};
+use quorate_protocol::{BucketKind, Explanation, Lifetime, timestamp_text};
 use serde_json::{Value as Json, json};
 
 use crate::explain;
@@ -180,7 +180,7 @@ struct ChangeOptions {
 impl Counter {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
-            CounterAction::Get(get) => get.run(format),
+            CounterAction::Get(get) => get.run(format, BucketKind::Counter),
             CounterAction::Add {
                 key,
                 by,
@@ -194,7 +194,7 @@ impl Counter {
                 };
                 change.run(format, &key, &operation)
             }
-            CounterAction::Delete(delete) => delete.run(format),
+            CounterAction::Delete(delete) => delete.run(format, BucketKind::Counter),
         }
     }
 }
@@ -202,8 +202,8 @@ impl Counter {
 impl Set {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let (key, add, remove, change) = match self.action {
-            SetAction::Get(get) => return get.run(format),
-            SetAction::Delete(delete) => return delete.run(format),
+            SetAction::Get(get) => return get.run(format, BucketKind::Set),
+            SetAction::Delete(delete) => return delete.run(format, BucketKind::Set),
             SetAction::Add {
                 key,
                 elements,
@@ -222,8 +222,8 @@ impl Set {
 impl Map {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         match self.action {
-            MapAction::Get(get) => get.run(format),
-            MapAction::Delete(delete) => delete.run(format),
+            MapAction::Get(get) => get.run(format, BucketKind::Map),
+            MapAction::Delete(delete) => delete.run(format, BucketKind::Map),
             MapAction::Update {
                 key,
                 fields,
@@ -245,7 +245,8 @@ impl Map {
 }
 
 impl Get {
-    fn run(self, format: Format) -> Result<(), Failure> {
+    fn run(mut self, format: Format, kind: BucketKind) -> Result<(), Failure> {
+        self.key.expected_kind = Some(kind);
         let build = |bucket: Bucket, options, timeout| {
             let show = bucket.show(&self.key.key).options(options).timeout(timeout);
             match self.touch.touch {
@@ -261,7 +262,8 @@ impl Get {
 }
 
 impl Delete {
-    fn run(self, format: Format) -> Result<(), Failure> {
+    fn run(mut self, format: Format, kind: BucketKind) -> Result<(), Failure> {
+        self.key.expected_kind = Some(kind);
         let Delete { key, options } = self;
         options.run(format, &key, &Operation::Delete, None)
     }

@@ -1,0 +1,31 @@
+//! How the CLI handles typos and first guesses that only a cluster can check.
+
+use quorate_tests::Cluster;
+
+use crate::common::{assert_says, run};
+
+#[test]
+fn bucket_mistakes_fail_with_a_safe_hint() {
+    let cluster = Cluster::start(1);
+    run(&cluster, 0, "put carts ada milk");
+    run(&cluster, 0, "bucket show carts");
+    for line in ["bucket show crats", "bucket update crats --n 2"] {
+        assert_says(&run(&cluster, 3, line), "bucket not found");
+    }
+    run(&cluster, 3, "bucket drop crats --confirm crats");
+    for line in [
+        "bucket update carts --n 2",
+        "bucket update carts --regions eu",
+    ] {
+        assert_says(&run(&cluster, 1, line), "replica-set alter default");
+    }
+    run(&cluster, 0, "bucket drop carts --confirm carts");
+    run(&cluster, 3, "bucket show carts");
+
+    run(&cluster, 0, "bucket create tags --kind set");
+    run(&cluster, 0, "set add tags k a");
+    for line in ["counter delete tags k", "map get tags k"] {
+        assert_says(&run(&cluster, 1, line), "wrong bucket kind");
+    }
+    assert_eq!(run(&cluster, 0, "set get tags k"), "a\n");
+}
