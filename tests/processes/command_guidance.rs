@@ -29,3 +29,17 @@ fn bucket_mistakes_fail_with_a_safe_hint() {
     }
     assert_eq!(run(&cluster, 0, "set get tags k"), "a\n");
 }
+
+#[test]
+#[ignore = "slow"]
+fn joining_nodes_can_be_given_by_name() {
+    let mut cluster = Cluster::start(1);
+    let replace = "cluster replace node-1 node-2";
+    assert_says(&run(&cluster, 3, replace), "quorate admit");
+    let _ = cluster.admit_as(2, &[]);
+    cluster.start_node(2);
+    cluster.await_node(2);
+    for line in ["cluster plan --join node-2", "cluster join node-2", replace] {
+        assert_says(&run(&cluster, 0, line), "node-2 joins");
+    }
+}

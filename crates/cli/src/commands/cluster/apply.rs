@@ -57,7 +57,8 @@ pub(crate) struct Apply {
 }
 
 impl Apply {
-    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+    pub(crate) fn run(mut self, format: Format) -> Result<(), Failure> {
+        self.direct.resolve_names(&self.cluster)?;
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let (planned, staged, mut apply) = planned(&client, &self.direct).await?;

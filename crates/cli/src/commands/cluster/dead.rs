@@ -23,7 +23,7 @@ use crate::runtime;
 /// A layout change waits for every node that it concerns. If a node is only down, bring it back.
 /// This command is for nodes that will never return. It replaces the change in progress by a change
 /// to the same layout without these nodes. If no change is in progress, stage the removal instead:
-/// `leave NODE --dead`, or `replace NODE FILE --dead`.
+/// `leave NODE --dead`, or `replace OLD NEW --dead`.
 #[derive(clap::Args)]
 pub(crate) struct Dead {
     /// The names of the dead nodes or machines
@@ -52,7 +52,7 @@ impl Dead {
             if live.changes.is_empty() {
                 return Err(Failure::new(
                     "no change is in progress: stage one with quorate cluster leave NODE --dead, \
-                     or replace NODE FILE --dead",
+                     or replace OLD NEW --dead",
                 ));
             }
             let status = client.status().await.map_err(Failure::new)?;

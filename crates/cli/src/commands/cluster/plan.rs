@@ -44,7 +44,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+    pub(crate) fn run(mut self, format: Format) -> Result<(), Failure> {
+        self.direct.resolve_names(&self.cluster)?;
         let planned = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             planned(&client, &self.direct).await

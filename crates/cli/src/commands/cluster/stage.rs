@@ -10,7 +10,7 @@ use quorate_ring::NodeSpec;
 use serde_json::json;
 
 use super::machines::{describe, live_nodes, named, named_now, silent};
-use super::staged::{Staged, join, read_nodes};
+use super::staged::{Staged, description_file, join, read_nodes};
 use crate::commands::enrollment;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -21,13 +21,13 @@ const NEXT: &str = "Nothing has moved yet. See what it means with: quorate clust
 
 /// Stage that nodes or machines join
 ///
-/// `quorate admit` wrote FILE: NAME/node.json for a node, or MACHINE.json for all nodes of a
-/// machine. The nodes should run already, so that they can receive data as soon as the change is
-/// applied.
+/// `quorate admit` wrote FILE: NAME/node.json for a node, or NAME.json for all nodes of a machine.
+/// NAME is enough if that file is next to client.toml. The nodes should run already, so that they
+/// can receive data as soon as the change is applied.
 #[derive(clap::Args)]
 pub(crate) struct Join {
-    /// The descriptions of the nodes or machines
-    #[arg(value_name = "FILE", required = true)]
+    /// The names or description files of the nodes or machines
+    #[arg(value_name = "NAME|FILE", required = true)]
     files: Vec<PathBuf>,
 
     /// The capacity of each node relative to the others, instead of the value in the file
@@ -42,7 +42,7 @@ impl Join {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let mut nodes = Vec::new();
         for file in &self.files {
-            nodes.extend(read_nodes(file)?);
+            nodes.extend(read_nodes(&description_file(file, &self.cluster)?)?);
         }
         for node in &mut nodes {
             node.weight = self.weight.unwrap_or(node.weight);
@@ -92,8 +92,8 @@ pub(crate) struct Replace {
     /// The name of the node or machine that leaves
     old: String,
 
-    /// The description of the new node or machine, as for `join`
-    #[arg(value_name = "FILE")]
+    /// The name or description file of the new node or machine, as for `join`
+    #[arg(value_name = "NAME|FILE")]
     new: PathBuf,
 
     /// The old node is permanently lost, as for `leave`
@@ -106,7 +106,7 @@ pub(crate) struct Replace {
 
 impl Replace {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let mut nodes = read_nodes(&self.new)?;
+        let mut nodes = read_nodes(&description_file(&self.new, &self.cluster)?)?;
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let old = find_members(&client, &self.old).await?;

@@ -20,6 +20,7 @@ use super::plan::next_layout;
 use super::set_plan::impossible_quorum;
 use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
+use crate::options::ClusterArgs;
 
 /// Changes that are given as arguments instead of being staged. They are needed if too many nodes
 /// are lost: staged changes are stored in the cluster, and could then be neither read nor written.
@@ -34,11 +35,19 @@ pub(super) struct DirectChanges {
     leave: Vec<String>,
 
     /// Add a node or a machine, as with `join` (repeatable). Staged changes are ignored
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "NAME|FILE")]
     join: Vec<PathBuf>,
 }
 
 impl DirectChanges {
+    /// Replaces the names of joining nodes with their description files.
+    pub(super) fn resolve_names(&mut self, cluster: &ClusterArgs) -> Result<(), Failure> {
+        for node in &mut self.join {
+            *node = description_file(node, cluster)?;
+        }
+        Ok(())
+    }
+
     /// The changes that were given, if any.
     pub(super) fn changes(&self, known: &KnownLayouts) -> Result<Option<Staged>, Failure> {
         let mut staged = Staged::default();
@@ -76,6 +85,26 @@ impl DirectChanges {
 /// The change with which a node joins, and the node's name.
 pub(super) fn join(node: NodeSpec) -> (String, StagedChange) {
     (node.name.clone(), StagedChange::Join { node })
+}
+
+/// Resolves a node or machine name to its description file next to client.toml. Returns a file
+/// path unchanged.
+pub(super) fn description_file(node: &Path, cluster: &ClusterArgs) -> Result<PathBuf, Failure> {
+    let name = node.to_string_lossy();
+    if name.contains('/') || name.ends_with(".json") || node.is_file() {
+        return Ok(node.to_owned());
+    }
+    let config = cluster.file()?;
+    let files = [format!("{name}/node.json"), format!("{name}.json")];
+    let mut candidates = files.iter().map(|file| config.with_file_name(file));
+    candidates.find(|file| file.is_file()).ok_or_else(|| {
+        Failure::NotFound(format!(
+            "node or machine not found: no {} next to {}; run `quorate admit`, and pass the JSON \
+             file that it writes",
+            files.join(" or "),
+            config.display()
+        ))
+    })
 }
 
 /// Reads the description of a node, or those of all nodes of a machine. Returns at least one.
