@@ -262,6 +262,8 @@ fn wrong_usage_exits_with_2_and_every_command_has_help() {
     assert!(version.text().starts_with("quorate "), "{version:?}");
     let _ = bare(&[]).expect(2);
     let _ = bare(&["frobnicate"]).expect(2);
+    let guess = bare(&["cluster", "status"]).expect(2);
+    assert!(guess.stderr.contains("`quorate status`"), "{guess:?}");
 
     let none = bare(&["get", "b", "k"]).expect(2);
     assert!(

@@ -18,11 +18,12 @@ mod problems;
 mod progress;
 mod request;
 mod runtime;
+mod suggestions;
 mod tree;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_server::LogFormat;
 
 use crate::failure::Failure;
@@ -167,7 +168,11 @@ impl Command {
 }
 
 fn run() -> Result<(), Failure> {
-    let cli = Cli::parse();
+    let matches = Cli::command().try_get_matches().unwrap_or_else(|error| {
+        let arguments = Vec::from_iter(std::env::args_os().skip(1));
+        suggestions::improve(error, &Cli::command(), &arguments).exit()
+    });
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let filter = cli.log.as_deref().unwrap_or(cli.command.default_log());
     if let Some(format) = cli.command.log_format() {
         logging::start(filter, format)?;
