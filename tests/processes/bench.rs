@@ -47,7 +47,8 @@ fn loads_and_failures_are_measured() {
     let count = runs[2]["total"]["count"].as_u64().expect("a count");
     assert!((50..160).contains(&count), "{count}");
 
-    let failing = bench(&cluster, &["--mix", "put", "--w", "9", "-o", "json"]).expect(1);
+    let failing = "bench --seconds 1 --warmup 0.2 --mix put --w 9 -o json";
+    let failing = cluster.cli(&Vec::from_iter(failing.split(' '))).expect(1);
     let total = &failing.json()["runs"][0]["total"];
     assert!(total["count"] == 0 && total["failed"].as_u64() > Some(0));
     for expected in ["w=9", "no request succeeded"] {

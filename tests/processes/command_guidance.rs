@@ -43,3 +43,20 @@ fn joining_nodes_can_be_given_by_name() {
         assert_says(&run(&cluster, 0, line), "node-2 joins");
     }
 }
+
+#[test]
+fn flags_take_effect_or_are_rejected() {
+    let cluster = Cluster::start(1);
+    run(&cluster, 2, "put b k v --r 1");
+    run(&cluster, 0, "put b k v --r 1 --ttl-if-new 1h");
+    run(&cluster, 1, "repair --partition 65535");
+
+    // An exported variable is meant for other commands too.
+    run(
+        &cluster,
+        2,
+        "certificates renew --offline --client-region eu",
+    );
+    let mut renew = cluster.command(&["certificates", "renew", "--offline"]);
+    let _ = quorate_tests::run(renew.env("QUORATE_REGION", "eu")).expect(0);
+}

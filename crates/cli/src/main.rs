@@ -3,6 +3,7 @@
 //! Each command is a file under `commands`. Results go to standard output, in the format that `-o`
 //! selects. All other messages go to standard error. [`Failure`] defines the exit codes.
 
+mod applicability;
 mod cluster;
 mod commands;
 mod content_type;
@@ -172,6 +173,7 @@ fn run() -> Result<(), Failure> {
         let arguments = Vec::from_iter(std::env::args_os().skip(1));
         suggestions::improve(error, &Cli::command(), &arguments).exit()
     });
+    applicability::check(&matches)?;
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let filter = cli.log.as_deref().unwrap_or(cli.command.default_log());
     if let Some(format) = cli.command.log_format() {

@@ -269,7 +269,7 @@ fn ttl(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses the timeout of a request.
-fn request_timeout(text: &str) -> Result<Duration, String> {
+pub(crate) fn request_timeout(text: &str) -> Result<Duration, String> {
     let timeout = duration(text)?;
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
         return Err(format!(

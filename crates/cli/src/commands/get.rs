@@ -64,13 +64,8 @@ struct ShownSibling<'a> {
 
 impl Get {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        // With --file the value is not printed as JSON, so the explanation goes to standard error.
-        let explanation_format = match self.file {
-            Some(_) => Format::Table,
-            None => format,
-        };
         let (entry, explanation) = self.at.send(
-            explanation_format,
+            format,
             WriteArgs::default(),
             |bucket, options, timeout| {
                 let get = bucket.entry(&self.at.key);
@@ -100,7 +95,7 @@ impl Get {
                 }
             },
         };
-        if format == Format::Json && self.file.is_none() {
+        if format == Format::Json {
             output::json(&Document {
                 bucket: &self.at.bucket,
                 key: &self.at.key,

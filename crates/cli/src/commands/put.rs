@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_client::{Bucket, FencedRequest, PutRequest};
+use quorate_protocol::Lifetime;
 use serde_json::json;
 
 use crate::explain;
@@ -67,7 +68,8 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let condition = self.condition.condition();
-        if self.at.read.any() && condition.is_none() {
+        let keeps_ttl = matches!(self.ttl.lifetime(), Some(Lifetime::MsIfNew(_)));
+        if self.at.read.any() && condition.is_none() && !keeps_ttl {
             return Err(Failure::Usage(
                 "--r and --pr have no effect on a put without a condition, because it reads \
                  nothing: leave them out, or add --if-absent, --if-present or --if-match"

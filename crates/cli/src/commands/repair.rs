@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::Client;
-use quorate_protocol::{Repaired, TIMEOUT_MAX};
+use quorate_protocol::Repaired;
 use serde_json::json;
 
 use crate::failure::Failure;
-use crate::options::{ClusterArgs, duration};
+use crate::options::{ClusterArgs, request_timeout};
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
 use crate::runtime;
@@ -24,7 +24,7 @@ pub(crate) struct Repair {
     partition: Option<u16>,
 
     /// Maximum time for one partition
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "5m")]
+    #[arg(long, value_name = "DURATION", value_parser = request_timeout, default_value = "5m")]
     timeout: Duration,
 
     #[command(flatten)]
@@ -38,13 +38,12 @@ impl Repair {
             let client = self.cluster.connect().await?;
             let all = 0..client.layout().partitions();
             let partitions = match self.partition {
-                Some(one) => one..one.saturating_add(1),
-                None => all,
+                Some(one) => vec![one],
+                None => all.collect(),
             };
-            let count = u64::from(partitions.end - partitions.start);
+            let count = partitions.len() as u64;
             let mut progress = RunProgress::start("partitions", Some(count), None);
-            let timeout = self.timeout.min(TIMEOUT_MAX);
-            let repaired = repair(&client, partitions, timeout, &mut progress).await;
+            let repaired = repair(&client, partitions, self.timeout, &mut progress).await;
             progress.finish();
             repaired.map(|repaired| (count, repaired))
         })?;
@@ -85,7 +84,7 @@ impl Repair {
 /// Repairs one partition after the other, to show the progress and to leave room for other work.
 async fn repair(
     client: &Client,
-    partitions: std::ops::Range<u16>,
+    partitions: Vec<u16>,
     timeout: Duration,
     progress: &mut RunProgress,
 ) -> Result<Repaired, Failure> {

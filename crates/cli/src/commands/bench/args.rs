@@ -190,6 +190,12 @@ pub(crate) struct Mix {
     pub(super) get: u32,
 }
 
+impl Mix {
+    pub(crate) fn is_put_only(&self) -> bool {
+        self.get == 0
+    }
+}
+
 impl FromStr for Mix {
     type Err = &'static str;
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use quorate_protocol::TIMEOUT_DEFAULT;
 use tokio::time::{sleep, sleep_until};
 
-pub(crate) use args::Bench;
+pub(crate) use args::{Bench, Mix};
 
 use self::cpu::Cpu;
 use self::load::Load;
@@ -58,7 +58,7 @@ impl Bench {
     async fn measure(&self) -> Result<Report, Failure> {
         let client = self.cluster.connect().await?;
         let workload = Workload::new(self, client.bucket(&self.bucket));
-        if self.mix.get > 0 || self.overwrite || self.workload.is_some() {
+        if !self.mix.is_put_only() || self.overwrite || self.workload.is_some() {
             workload.prepare().await.map_err(|error| {
                 Failure::new(format!("cannot write the keys before the run: {error}"))
             })?;
