@@ -33,8 +33,8 @@ fn a_node_whose_syncs_hang_is_not_ready_and_fails_the_status_check() {
     assert!(wait_until(BOUND, is_reported));
     let status = cluster.cli(&["status", "--check"]).expect(1);
     let words = Vec::from_iter(status.text().split_whitespace()).join(" ");
-    let concern = "node-3 is not ready: it is unhealthy, because syncs of its disk hang";
-    assert!(words.contains(concern), "{words}");
+    let warning = "node-3 is not ready: it is unhealthy, because syncs of its disk hang";
+    assert!(words.contains(warning), "{words}");
     assert!(is_ready(1) && is_ready(2));
     for i in 0..30 {
         create(1 + i % 3, &format!("key-{i}"));

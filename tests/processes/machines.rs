@@ -43,24 +43,24 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
             "node-2/data is corrupt",
             "tries to start it again",
         ];
-        let is_it = |concern: &String| parts.iter().all(|part| concern.contains(part));
-        concerns(&cluster).iter().any(is_it)
+        let is_it = |warning: &String| parts.iter().all(|part| warning.contains(part));
+        warnings(&cluster).iter().any(is_it)
     };
-    assert!(wait_until(SOON, is_named), "{:?}", concerns(&cluster));
+    assert!(wait_until(SOON, is_named), "{:?}", warnings(&cluster));
     assert!(wait_until(SOON, || failed(&cluster) == Some(1)));
 
     // Even if its port is in use when the node tries again, the others go on.
     let port = TcpListener::bind(cluster.address(2)).expect("the node does not run");
     std::fs::rename(&data, data.with_extension("corrupt")).expect("moved away");
-    let is_in_use = |concern: &String| concern.contains("in use");
-    assert!(wait_until(SOON, || concerns(&cluster)
+    let is_in_use = |warning: &String| warning.contains("in use");
+    assert!(wait_until(SOON, || warnings(&cluster)
         .iter()
         .any(is_in_use)));
     drop(port);
     cluster.await_node(2);
     let get = || http().get(format!("{url}?r=1&sloppy=false")).call();
     assert!(wait_until(SOON, || get().is_ok_and(|reply| reply.status() == 200)));
-    assert!(wait_until(SOON, || concerns(&cluster).is_empty()));
+    assert!(wait_until(SOON, || warnings(&cluster).is_empty()));
     assert!(wait_until(SOON, || failed(&cluster) == Some(0)));
     assert_eq!(
         cluster.node(1).status(),
@@ -70,9 +70,9 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
 }
 
 /// The problems that `quorate status` shows.
-fn concerns(cluster: &Cluster) -> Vec<String> {
+fn warnings(cluster: &Cluster) -> Vec<String> {
     let status = cluster.ok(&["status", "-o", "json"]).json();
-    serde_json::from_value(status["concerns"].clone()).expect("a list of texts")
+    serde_json::from_value(status["warnings"].clone()).expect("a list of texts")
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
         start_machine(&mut cluster, machine);
     }
     (1..=6).for_each(|node| cluster.await_node(node));
-    assert_eq!(concerns(&cluster), Vec::<String>::new());
+    assert_eq!(warnings(&cluster), Vec::<String>::new());
     let agent = http();
     let put = |node: u16, key: &str| {
         let url = cluster.url(node, "b", key);
@@ -130,16 +130,16 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
         assert_eq!(get(node, &format!("before-{number}")), 200);
         assert_eq!(put(node, &format!("after-{number}")), 204);
     }
-    let is_one_problem = || matches!(&concerns(&cluster)[..], [one] if one.contains("machine-2"));
+    let is_one_problem = || matches!(&warnings(&cluster)[..], [one] if one.contains("machine-2"));
     assert!(
         wait_until(Duration::from_secs(20), is_one_problem),
         "{:?}",
-        concerns(&cluster)
+        warnings(&cluster)
     );
 
     start_machine(&mut cluster, 2);
     (3..=4).for_each(|node| cluster.await_node(node));
-    let is_well = || concerns(&cluster).is_empty();
+    let is_well = || warnings(&cluster).is_empty();
     assert!(wait_until(Duration::from_secs(20), is_well));
     cluster.node(1).stop(Duration::from_secs(20));
 }

@@ -32,7 +32,7 @@ fn status_shows_nodes_and_problems() {
     assert!(well.text().contains(&cluster.address(2)), "{well:?}");
     let json = cluster.ok(&["status", "-o", "json"]).json();
     assert_eq!(json["nodes"].as_array().map(Vec::len), Some(3), "{json}");
-    assert_eq!(json["concerns"], serde_json::json!([]));
+    assert_eq!(json["warnings"], serde_json::json!([]));
     let asked = cluster.cli(&["status", "-o", "json", "--endpoint", &cluster.address(3)]);
     assert_eq!(asked.expect(0).json()["answered_by"], "node-3");
 

@@ -92,11 +92,11 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let cut_off = table("ap is cut off");
     assert!(cut_off.contains("2 nodes in ap"), "{cut_off}");
     assert!(!cut_off.contains("node-3") && !cut_off.contains("node-6"));
-    let concerns = cut_off.lines().filter(|line| line.starts_with('!'));
-    let concerns: Vec<&str> = concerns.collect();
-    assert_eq!(concerns.len(), 1, "{cut_off}");
+    let warnings = cut_off.lines().filter(|line| line.starts_with('!'));
+    let warnings: Vec<&str> = warnings.collect();
+    assert_eq!(warnings.len(), 1, "{cut_off}");
     let words = "! Region ap has been unreachable for";
-    assert!(concerns[0].starts_with(words), "{cut_off}");
+    assert!(warnings[0].starts_with(words), "{cut_off}");
     let all = overview();
     assert_eq!(all["regions"][0]["not_up"], json!(["node-3", "node-6"]));
     assert_eq!(all["nodes"].as_array().map(Vec::len), Some(6));

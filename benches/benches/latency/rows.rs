@@ -309,7 +309,7 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
     let ended = load.mark("end");
     load.set_rate(peak / 2.0);
     let level0_files = nodes.most_level0_files();
-    eprintln!("  status: {}", nodes.status().json()["concerns"]);
+    eprintln!("  status: {}", nodes.status().json()["warnings"]);
     sleep(5 * MARGIN);
     let recovery = ended..Instant::now();
     let mut run = Run::new(load.finish());
@@ -386,9 +386,9 @@ fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mu
 fn status_names_subject(nodes: &Nodes) -> bool {
     let status = nodes.status();
     let report: Json = serde_json::from_slice(&status.stdout).unwrap_or_default();
-    let concerns = report["concerns"].to_string();
-    eprintln!("  status: {concerns}");
-    status.code == Some(1) && concerns.contains(&format!("node-{}", nodes.subject()))
+    let warnings = report["warnings"].to_string();
+    eprintln!("  status: {warnings}");
+    status.code == Some(1) && warnings.contains(&format!("node-{}", nodes.subject()))
 }
 
 pub(crate) fn killed(nodes: &mut Nodes, _: f64) -> Run {

@@ -48,10 +48,10 @@ pub(crate) fn lines(lines: &str) -> Result<(), Failure> {
 }
 
 /// Writes problems to standard output, each on a line that begins with `!`.
-pub(crate) fn concerns(concerns: &[String]) -> Result<(), Failure> {
-    concerns
+pub(crate) fn warnings(warnings: &[String]) -> Result<(), Failure> {
+    warnings
         .iter()
-        .try_for_each(|concern| line(&format!("! {concern}")))
+        .try_for_each(|warning| line(&format!("! {warning}")))
 }
 
 /// Writes a value to standard output: unchanged, unless a terminal shows it.

@@ -76,7 +76,7 @@ export interface Overview {
   layout_version: number;
   answered_by: string;
   nodes: NodeOverview[];
-  concerns: string[];
+  warnings: string[];
   notes: string[];
   regions: { name: string; nodes: number; state: string; unreachable_s?: number | null }[];
   links: RegionLink[];

@@ -14,8 +14,8 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
   const machines = byMachine(overview.nodes);
   const isGrouped = machines.length < overview.nodes.length;
   const [unit, heading] = isGrouped ? ["machine", "Machines"] : ["node", "Nodes"];
-  // A concern about a node begins with its name.
-  const named = new Set(overview.concerns.map((text) => text.split(/[ ']/)[0]));
+  // A warning about a node begins with its name.
+  const named = new Set(overview.warnings.map((text) => text.split(/[ ']/)[0]));
   const severity = ({ nodes }: Machine<NodeOverview>) =>
     nodes.some((node) => node.state !== "up") ? 2 : Number(nodes.some((node) => named.has(node.name)));
   if (isGrouped) machines.sort((one, other) => severity(other) - severity(one));
@@ -25,7 +25,7 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
         <h1>{impact.headline}</h1>
         {impact.detail && <p>{impact.detail}</p>}
       </section>
-      <Concerns overview={overview} />
+      <Warnings overview={overview} />
       <div class="cluster">
         {layout && (
           <section class="card" aria-labelledby="ring">
@@ -79,13 +79,13 @@ function hintsFor(overview: Overview, machine: Machine<NodeOverview>): number {
   return sum(hints, (hint) => (names.has(hint.node) ? hint.count : 0));
 }
 
-function Concerns({ overview }: { overview: Overview }) {
-  const all = [...overview.concerns, ...overview.notes];
+function Warnings({ overview }: { overview: Overview }) {
+  const all = [...overview.warnings, ...overview.notes];
   if (all.length === 0) return null;
   return (
-    <section class="card" aria-labelledby="concerns">
-      <h2 id="concerns">{overview.concerns.length ? "What to do" : "Notes"}</h2>
-      <ul class="concerns">
+    <section class="card" aria-labelledby="warnings">
+      <h2 id="warnings">{overview.warnings.length ? "What to do" : "Notes"}</h2>
+      <ul class="warnings">
         {all.map((text) => (
           <li key={text}>
             <Sentence text={text} />

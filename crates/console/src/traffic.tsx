@@ -139,7 +139,7 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
             No request has taken longer than <code>slow_request</code> (500 ms by default).
           </p>
         ) : (
-          <ul class="concerns">
+          <ul class="warnings">
             {slow.map((request, at) => (
               <li key={at}>
                 <strong>{millis(request.took_us / 1000)}</strong> for a {request.operation} in {request.bucket} by{" "}
@@ -206,7 +206,7 @@ function RedisClients({ overview }: { overview: Overview }) {
       {refusals.length === 0 ? (
         <p class="muted">No command was refused in the last hour.</p>
       ) : (
-        <ul class="concerns">
+        <ul class="warnings">
           {refusals.map(({ node, command, outcome, count, ago_s }) => (
             <li key={`${node} ${command} ${outcome}`}>
               {node} has refused {count.toLocaleString("en")} <strong>{command.toUpperCase()}</strong>, the last one{" "}

@@ -118,7 +118,7 @@ test("96 nodes are six machines, and those with problems come first", async () =
   const local = Array.from({ length: 256 }, (_, at) => [0, 16, 48].map((step) => `${(at * 17 + step) % 96}`));
   const joins = ({ name, id }) => [name, `joins as node ${id} in region local, zone db6, weight 1, on machine db6`];
   const answers = {
-    cluster: { ...real, nodes, concerns: ["node-81's disk is nearly full. This applies to db6 (16 nodes)."] },
+    cluster: { ...real, nodes, warnings: ["node-81's disk is nearly full. This applies to db6 (16 nodes)."] },
     "cluster/layout": { version: 1, partitions: 256, replicas: 3, nodes, replica_lists: { local } },
     "cluster/plan": {
       ...(await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json()),

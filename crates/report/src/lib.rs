@@ -11,7 +11,6 @@
 
 mod alteration;
 mod availability;
-mod concerns;
 mod erasure;
 #[cfg(test)]
 mod fixtures;
@@ -23,10 +22,10 @@ mod progress;
 mod regions;
 mod staged;
 mod stalls;
+mod warnings;
 
 pub use alteration::{STAGED_SET_PREFIX, StagedAlteration};
 pub use availability::{Availability, Outage};
-pub use concerns::availability::down_nodes_hint;
 pub use erasure::{Erasure, ErasureState};
 pub use machines::{Machines, group_in_order};
 pub use moves::SetMoves;
@@ -35,3 +34,4 @@ pub use overview::Overview;
 pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use regions::{RegionOverview, RegionState};
 pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
+pub use warnings::availability::down_nodes_hint;

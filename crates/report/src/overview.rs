@@ -11,7 +11,7 @@ use crate::availability::Availability;
 use crate::machines::Machines;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview};
-use crate::{concerns, erasure};
+use crate::{erasure, warnings};
 
 /// The overview of a cluster, from one of its nodes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub struct Overview {
     /// Notes that are not problems, one or more sentences each.
     pub notes: Vec<String>,
     /// The problems, each with what to do about it. Empty if there are none.
-    pub concerns: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Overview {
@@ -95,13 +95,13 @@ impl Overview {
         nodes.sort_by_key(|node| node.id);
         let regions = regions::overview(&nodes, &links, here);
         let catching_up = regions::notes(&links);
-        let last_backup = concerns::backups::last(&nodes);
-        let refusals = concerns::redis::refusals(&nodes);
-        let offenders = concerns::overload::offenders(&nodes);
-        let mut concerns = concerns::concerns(&nodes, &regions, &links, status, now_s);
-        concerns.splice(
+        let last_backup = warnings::backups::last(&nodes);
+        let refusals = warnings::redis::refusals(&nodes);
+        let offenders = warnings::overload::offenders(&nodes);
+        let mut warnings = warnings::warnings(&nodes, &regions, &links, status, now_s);
+        warnings.splice(
             0..0,
-            regions::concerns(&regions, &links, &status.node, here),
+            regions::warnings(&regions, &links, &status.node, here),
         );
         Overview {
             cluster: layout.cluster().to_string(),
@@ -109,7 +109,7 @@ impl Overview {
             level: layout.level(),
             answered_by: status.node.clone(),
             availability: Availability::if_unrestricted(status, layout),
-            concerns,
+            warnings,
             nodes,
             regions,
             links,
@@ -121,22 +121,22 @@ impl Overview {
                 .chain(last_backup)
                 .chain(refusals)
                 .chain(offenders)
-                .chain(concerns::expired::notes(status))
-                .chain(concerns::buckets::superseded(status))
+                .chain(warnings::expired::notes(status))
+                .chain(warnings::buckets::superseded(status))
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),
         }
     }
 
-    /// Computes the availability, and puts a concern for each outage before all others. Call this
+    /// Computes the availability, and puts a warning for each outage before all others. Call this
     /// if [`Overview::availability`] is `None`. `status` is the one that the overview was made of.
     pub fn check_availability(&mut self, status: &ClusterStatus, known: &KnownLayouts) {
         let cut_off = self.nodes.iter().filter(|n| n.state == NodeState::CutOff);
         let cut_off: BTreeSet<NodeId> = cut_off.map(|node| node.id).collect();
         let availability = Availability::new(status, known, &cut_off);
-        let concerns = concerns::availability::concerns(&availability, status, &known.live);
-        self.concerns.splice(0..0, concerns);
+        let warnings = warnings::availability::warnings(&availability, status, &known.live);
+        self.warnings.splice(0..0, warnings);
         self.availability = Some(availability);
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool
 }
 
 /// The problems that affect whole regions, one sentence each.
-pub(crate) fn concerns(
+pub(crate) fn warnings(
     regions: &[RegionOverview],
     links: &[RegionLink],
     asked: &str,
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_saturated_link_is_blamed_instead_of_the_nodes_behind_it() {
-        let concerns = |silent: &[u64], lost: &[u64]| {
+        let warnings = |silent: &[u64], lost: &[u64]| {
             let mut status = status(silent, &[]);
             for node in &mut status.nodes {
                 node.unreachable = lost.iter().copied().map(name).collect();
@@ -263,16 +263,16 @@ mod tests {
             let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
             let to_us = &mut asked.regions[1];
             (to_us.backlog, to_us.lag_ms) = (Some(Backlog::Growing), 46_000);
-            Overview::new(&status, &layout(), 0).concerns
+            Overview::new(&status, &layout(), 0).warnings
         };
         let words = "The link from region eu to region us cannot keep up: us is 46s behind";
         for late in [&[][..], &[3], &[3, 6]] {
-            let found = concerns(late, &[]);
+            let found = warnings(late, &[]);
             assert!(found.len() == 1 && found[0].starts_with(words), "{found:?}");
         }
         // A node that no other node reaches is still named, and so is one behind another link.
-        assert!(concerns(&[3], &[3])[1].starts_with("node-3 does not answer"));
-        assert!(concerns(&[4], &[])[1].starts_with("node-4 does not answer"));
+        assert!(warnings(&[3], &[3])[1].starts_with("node-3 does not answer"));
+        assert!(warnings(&[4], &[])[1].starts_with("node-4 does not answer"));
     }
 
     #[test]
@@ -285,7 +285,7 @@ mod tests {
             let mut status = status(silent, &[]);
             let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
             asked.regions[1].backlog = Some(Backlog::Draining);
-            let found = Overview::new(&status, &layout(), 0).concerns;
+            let found = Overview::new(&status, &layout(), 0).warnings;
             assert!(found.iter().any(|c| c.starts_with(words)), "{found:?}");
         }
     }
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn the_reports_of_a_regions_nodes_are_combined() {
         let overview = overview(&[], &[]);
-        assert_eq!(overview.concerns, Vec::<String>::new());
+        assert_eq!(overview.warnings, Vec::<String>::new());
         let states = overview.regions.iter().map(|region| region.state);
         assert_eq!(states.collect::<Vec<_>>(), [RegionState::Ok; 3]);
         let pairs = overview.links.iter().map(|link| (&*link.from, &*link.to));
@@ -321,17 +321,17 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_region_is_one_concern() {
+    fn an_unreachable_region_is_one_warning() {
         let cut = [("eu", "ap"), ("us", "ap")];
         let overview = overview(&[1, 4], &cut);
         let ap = &overview.regions[0];
         assert_eq!(ap.state, RegionState::Unreachable);
         assert_eq!((ap.nodes, ap.unreachable_s), (2, Some(65)));
-        let [concern] = &overview.concerns[..] else {
-            panic!("{:?}", overview.concerns);
+        let [warning] = &overview.warnings[..] else {
+            panic!("{:?}", overview.warnings);
         };
         let words = "Region ap has been unreachable for 1m5s: none of its 2 nodes answers node-2.";
-        assert!(concern.starts_with(words), "{concern}");
+        assert!(warning.starts_with(words), "{warning}");
     }
 
     #[test]
@@ -341,20 +341,20 @@ mod tests {
         assert_eq!(ap.state, RegionState::Degraded);
         assert_eq!(ap.not_up, ["node-4"]);
         assert_eq!(ap.unreachable_s, None);
-        let [concern] = &overview.concerns[..] else {
-            panic!("{:?}", overview.concerns);
+        let [warning] = &overview.warnings[..] else {
+            panic!("{:?}", overview.warnings);
         };
-        assert!(concern.starts_with("node-4 does not answer"), "{concern}");
+        assert!(warning.starts_with("node-4 does not answer"), "{warning}");
     }
 
     /// The answering node reaches both regions, but these do not reach each other.
     #[test]
-    fn two_regions_that_cannot_reach_each_other_are_one_concern() {
+    fn two_regions_that_cannot_reach_each_other_are_one_warning() {
         let overview = overview(&[], &[("ap", "us"), ("us", "ap")]);
-        let [concern] = &overview.concerns[..] else {
-            panic!("{:?}", overview.concerns);
+        let [warning] = &overview.warnings[..] else {
+            panic!("{:?}", overview.warnings);
         };
         let words = "Region ap has not reached region us for 1m4s";
-        assert!(concern.starts_with(words), "{concern}");
+        assert!(warning.starts_with(words), "{warning}");
     }
 }

@@ -13,8 +13,8 @@ const VALUE_BYTES: usize = 1 << 20;
 /// buffers of its database, and as much for messages.
 const MEMORY_GROWN_MAX: i64 = (128 + 64 + 128) << 20;
 
-fn concerns(cluster: &Cluster) -> String {
-    cluster.ok(&["status", "-o", "json"]).json()["concerns"].to_string()
+fn warnings(cluster: &Cluster) -> String {
+    cluster.ok(&["status", "-o", "json"]).json()["warnings"].to_string()
 }
 
 /// Puts values with `w=2` at node 1, until `stop` is set. Returns how many were stored.
@@ -63,7 +63,7 @@ fn a_node_with_a_slow_disk_refuses_writes_and_is_named() {
         let load = scope.spawn(|| load(&cluster, &stop));
         let refusals = "quorate_disk_backlog_refusals_total";
         let refused = wait_until(BOUND, || cluster.metric(3, refusals) > Some(20));
-        let named = concerns(&cluster);
+        let named = warnings(&cluster);
         stop.store(true, Ordering::Relaxed);
         assert!(refused, "{:?}", cluster.metric(3, refusals));
         assert!(named.contains("node-3's disk is slow"), "{named}");
@@ -82,5 +82,5 @@ fn a_node_with_a_slow_disk_refuses_writes_and_is_named() {
             .send("v")
             .is_ok_and(|answer| answer.status() == 204)
     }));
-    assert!(wait_until(BOUND, || !concerns(&cluster).contains("slow")));
+    assert!(wait_until(BOUND, || !warnings(&cluster).contains("slow")));
 }

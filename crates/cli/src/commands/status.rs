@@ -62,20 +62,20 @@ impl Status {
             if overview.availability.is_none() {
                 match client.layouts().await {
                     Ok(known) => overview.check_availability(&status, &known),
-                    Err(error) => overview.concerns.push(format!(
+                    Err(error) => overview.warnings.push(format!(
                         "Availability is unknown, because the layouts could not be read: {error}."
                     )),
                 }
             }
             let expiry = super::certificates::expiry_warning(&self.cluster);
-            overview.concerns.extend(expiry);
+            overview.warnings.extend(expiry);
             Ok(overview)
         })?;
         match format {
             Format::Json => output::json(&overview)?,
             Format::Table => show(&overview, self.nodes)?,
         }
-        if self.check && !overview.concerns.is_empty() {
+        if self.check && !overview.warnings.is_empty() {
             return Err(Failure::Reported);
         }
         Ok(())
@@ -88,8 +88,8 @@ fn machines(overview: &Overview) -> Machines {
 
 fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
     let is_grouped = machines(overview).are_shared();
-    if is_grouped && !overview.concerns.is_empty() {
-        output::concerns(&overview.concerns)?;
+    if is_grouped && !overview.warnings.is_empty() {
+        output::warnings(&overview.warnings)?;
         output::line("")?;
     }
     let all = Columns::of(overview, is_grouped && !each_node);
@@ -125,11 +125,11 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
     for note in &overview.notes {
         output::line(note)?;
     }
-    if overview.concerns.is_empty() {
+    if overview.warnings.is_empty() {
         return output::line("All is well.");
     }
     if !is_grouped {
-        output::concerns(&overview.concerns)?;
+        output::warnings(&overview.warnings)?;
     }
     Ok(())
 }
@@ -194,7 +194,7 @@ impl Columns {
         let machines = machines(overview);
         let mut members = group_in_order(overview.nodes.iter().filter(is_here), |n| &n.machine);
         if machines.are_shared() {
-            let named = overview.concerns.iter().filter_map(|c| machines.subject(c));
+            let named = overview.warnings.iter().filter_map(|c| machines.subject(c));
             let named: BTreeSet<&str> = named.collect();
             let health = |n: &&NodeOverview| (n.state == NodeState::Up, !named.contains(&*n.name));
             members
@@ -465,7 +465,7 @@ mod tests {
     #[test]
     fn a_problem_of_a_machine_is_one_line() {
         let Overview {
-            concerns, notes, ..
+            warnings, notes, ..
         } = overview();
         let expected = [
             ("node-40 does not answer", "is reachable."),
@@ -476,7 +476,7 @@ mod tests {
             ("node-81's disk is nearly full", "db6 (16 nodes)."),
             ("node-97 runs at", "10.0.0.7 (16 nodes)."),
         ];
-        let lines = [concerns, notes].concat();
+        let lines = [warnings, notes].concat();
         assert_eq!(lines.len(), expected.len(), "{lines:#?}");
         for (line, (start, end)) in lines.iter().zip(expected) {
             assert!(line.starts_with(start) && line.ends_with(end), "{line}");

@@ -209,12 +209,12 @@ fn the_status_names_both_regions_whose_clocks_disagree() {
     let mut c = Cluster::for_redis(&EU_AND_US);
     set_ahead(&mut c, 3..6, HOUR_MS);
     let status = c.call_and_wait(0, Request::Status).status();
-    let mut concerns = Overview::new(&status, &c.layout, c.now_ms() / 1_000).concerns;
-    concerns.retain(|concern| concern.contains("clock"));
-    assert_eq!(concerns.len(), 1, "{concerns:?}");
-    assert_says(&concerns[0], "The clocks in region us are 1h");
-    assert_says(&concerns[0], "ahead of those in region eu");
-    assert_says(&concerns[0], "neither side has a majority");
+    let mut warnings = Overview::new(&status, &c.layout, c.now_ms() / 1_000).warnings;
+    warnings.retain(|warning| warning.contains("clock"));
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert_says(&warnings[0], "The clocks in region us are 1h");
+    assert_says(&warnings[0], "ahead of those in region eu");
+    assert_says(&warnings[0], "neither side has a majority");
 }
 
 /// Each of the other nodes is stopped after its clock has gone wrong.

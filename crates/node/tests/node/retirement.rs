@@ -56,10 +56,10 @@ fn assert_finishes(c: &mut Cluster, nodes: &[usize], version: u64) {
 }
 
 /// The warnings of `quorate status`.
-fn concerns(c: &mut Cluster) -> String {
+fn warnings(c: &mut Cluster) -> String {
     let status = c.call_and_wait(0, Request::Status).status();
     let overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
-    overview.concerns.join("\n")
+    overview.warnings.join("\n")
 }
 
 /// Lets time pass, and checks that the first layout stays, and that operators learn why.
@@ -73,7 +73,7 @@ fn assert_stalls(c: &mut Cluster) {
     let progress = LayoutProgress::new(&known, &status);
     assert_eq!(progress.stage, LayoutStage::Bootstrapping);
     assert_says(&progress.describe(), "no node in the regions of 'b'");
-    assert_says(&concerns(c), "no node in the regions of 'b'");
+    assert_says(&warnings(c), "no node in the regions of 'b'");
 }
 
 /// The retirement passes its check. The bucket is created and written before the vote.
@@ -208,7 +208,7 @@ fn a_creation_that_spreads_after_the_retirement_is_named() {
     assert_finishes(&mut c, &EU, 2);
     c.reconnect(SPARE);
     c.run_for(20 * SECOND);
-    assert_says(&concerns(&mut c), "Bucket 'b' has no replicas");
+    assert_says(&warnings(&mut c), "Bucket 'b' has no replicas");
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn all_requests_of_a_bucket_without_replicas_are_refused() {
                 assert_says(&refusal, "bucket 'b' has no replicas");
                 assert!(!refusal.may_succeed_elsewhere());
             }
-            assert_says(&concerns(&mut c), "Bucket 'b' has no replicas");
+            assert_says(&warnings(&mut c), "Bucket 'b' has no replicas");
             assert_finishes(&mut c, &EU, 2);
         }
     }
@@ -264,7 +264,7 @@ fn a_bucket_without_replicas_blocks_no_change_and_can_be_dropped() {
     c.manage(0, BucketAction::Drop);
     c.create_bucket();
     c.store(0, put(KEY, "v"));
-    assert!(!concerns(&mut c).contains("'b'"));
+    assert!(!warnings(&mut c).contains("'b'"));
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_bucket_without_replicas_begins_empty_when_its_region_returns() {
     c.store(0, put(KEY, "v").with(w(1)));
     assert_finishes(&mut c, &nodes, 3);
     assert_eq!(c.read(1, get(KEY)), ["v"]);
-    assert!(!concerns(&mut c).contains("'b'"));
+    assert!(!warnings(&mut c).contains("'b'"));
 }
 
 #[test]

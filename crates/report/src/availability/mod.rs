@@ -73,7 +73,7 @@ impl Availability {
     ) -> Self {
         let (live, permissions) = (&known.live, Permissions::new(status, cut_off));
         let mut outages = Vec::new();
-        // A set without replicas has a concern of its own.
+        // A set without replicas has a warning of its own.
         let sets = known.sets.iter();
         for named in sets.filter(|named| live.coverage(&named.set) != Coverage::NoReplicas) {
             outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));

@@ -73,9 +73,9 @@ fn every_node_reports_the_status_of_all_nodes() {
     });
     let overview = json(&cluster.page(0, "/v1/cluster"));
     assert_eq!(overview["nodes"][0]["state"], "not_ready");
-    let concerns = overview["concerns"].as_array().unwrap();
+    let warnings = overview["warnings"].as_array().unwrap();
     // Requests and layout changes fail, and each node has a problem.
-    assert_eq!(concerns.len(), 5, "{concerns:?}");
+    assert_eq!(warnings.len(), 5, "{warnings:?}");
     let availability = &overview["availability"];
     assert_eq!(
         availability["outages"][0]["failing_writes"],

@@ -106,7 +106,7 @@ impl Apply {
                 Format::Json => Ok(()),
                 Format::Table => planned
                     .show_changes()
-                    .and_then(|()| output::concerns(&planned.set_concerns))
+                    .and_then(|()| output::warnings(&planned.set_warnings))
                     .and_then(|()| output::line(&format!("Layout version {version} is chosen."))),
             };
             if let Err(failure) = staged.remove_applied(&client).await {

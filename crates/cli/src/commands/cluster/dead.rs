@@ -101,10 +101,10 @@ impl Dead {
             let version = apply_layout(&client, apply).await?;
             record_change(&self.cluster, &client, version).await;
             if format == Format::Json {
-                let done = json!({ "version": version, "dead": self.nodes, "concerns": reverted });
+                let done = json!({ "version": version, "dead": self.nodes, "warnings": reverted });
                 return output::json(&done);
             }
-            output::concerns(&reverted)?;
+            output::warnings(&reverted)?;
             output::line(&format!(
                 "The change goes on without {}, to layout version {version}.",
                 self.nodes.join(", ")

@@ -15,7 +15,7 @@ use super::cleanups::unfinished_cleanups;
 use super::disk_space::too_little_space;
 use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
 use super::machines::{describe, silent};
-use super::set_plan::{SetPlan, Transition, set_concerns, sets_text};
+use super::set_plan::{SetPlan, Transition, set_warnings, sets_text};
 use super::staged::{DirectChanges, Staged};
 use super::stranded::revert_stranded_sets;
 use crate::commands::bucket::all_buckets;
@@ -73,11 +73,11 @@ pub(super) struct StagedPlan {
     partitions_gone: u32,
     partitions_uncertain: u32,
     /// All warnings about the change.
-    concerns: Vec<String>,
+    warnings: Vec<String>,
     /// The warnings about replica sets. They are the first of all warnings, and `apply` repeats
     /// them.
     #[serde(skip)]
-    pub(super) set_concerns: Vec<String>,
+    pub(super) set_warnings: Vec<String>,
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
     pub(super) obstacles: Vec<String>,
@@ -118,17 +118,17 @@ pub(super) async fn planned(
         None => Staged::read(client).await?,
     };
     let status = client.status().await.map_err(Failure::new)?;
-    let (mut concerns, mut obstacles) = (Vec::new(), Vec::new());
+    let (mut warnings, mut obstacles) = (Vec::new(), Vec::new());
     let current = known.live.newest().clone();
     if !known.live.changes.is_empty() {
-        concerns.push(format!(
+        warnings.push(format!(
             "The change to layout version {} is in progress: this one replaces it (quorate cluster \
              progress shows its state).",
             current.version()
         ));
     }
     if known.live.throttle.is_paused() {
-        concerns.push(
+        warnings.push(
             "Bootstrapping is paused: the change waits until quorate cluster resume.".to_owned(),
         );
     }
@@ -142,15 +142,15 @@ pub(super) async fn planned(
              `quorate cluster revert`"
         ))
     })?;
-    concerns.extend(find_concerns(&current, &next, &apply));
-    concerns.extend(region_concerns(&current, &next, &known.sets));
+    warnings.extend(find_warnings(&current, &next, &apply));
+    warnings.extend(region_warnings(&current, &next, &known.sets));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
-    concerns.extend(too_few_partitions(&effect.nodes, next.partitions()));
+    warnings.extend(too_few_partitions(&effect.nodes, next.partitions()));
     for node in &effect.nodes {
-        concerns.extend(too_little_space(node, &status));
+        warnings.extend(too_little_space(node, &status));
     }
     let last_regions = last_regions(client, &known, &next, &apply).await?;
-    concerns.extend(last_regions.warnings);
+    warnings.extend(last_regions.warnings);
     let transition = Transition {
         known: &known,
         next: &next,
@@ -158,13 +158,13 @@ pub(super) async fn planned(
         status: &status,
     };
     let replica_sets = set_plans(client, &transition).await?;
-    let set_concerns = [
+    let set_warnings = [
         reverted,
-        set_concerns(&replica_sets),
+        set_warnings(&replica_sets),
         too_few_machines(&next, &known.sets),
     ]
     .concat();
-    let mut concerns = [set_concerns.clone(), concerns].concat();
+    let mut warnings = [set_warnings.clone(), warnings].concat();
     obstacles.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for node in joining.clone() {
@@ -189,14 +189,14 @@ pub(super) async fn planned(
         }
     }
     obstacles.extend(unfinished_cleanups(&known, &next, &status));
-    concerns.extend(obstacles.iter().cloned());
+    warnings.extend(obstacles.iter().cloned());
     let losses = losses(&known, &apply);
     let left = current.nodes().len() - apply.dead.len();
     let mut is_forced = !losses.is_none() || left <= current.nodes().len() / 2;
     if is_forced {
-        concerns.extend(describe_losses(&current, &apply, losses));
+        warnings.extend(describe_losses(&current, &apply, losses));
     } else if let Some(warning) = unrecovered_voters(&current, &apply, &status) {
-        concerns.push(warning);
+        warnings.push(warning);
         is_forced = true;
     }
     let mut hash_input = as_bytes(&apply)?;
@@ -221,8 +221,8 @@ pub(super) async fn planned(
         obstacles: machines.group(&obstacles),
         partitions_gone: losses.gone,
         partitions_uncertain: losses.uncertain,
-        concerns: machines.group(&concerns),
-        set_concerns,
+        warnings: machines.group(&warnings),
+        set_warnings,
         effect,
         replica_sets,
     };
@@ -291,7 +291,7 @@ fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<String> 
     })
 }
 
-fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<String> {
+fn find_warnings(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<String> {
     let mut words = Vec::new();
     for spec in &apply.nodes {
         if let Some(old) = current.node(spec.id)
@@ -358,7 +358,7 @@ fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<String> {
 }
 
 /// Warns about regions that have too few zones for their copies, or no data, or no nodes.
-fn region_concerns(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<String> {
+fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<String> {
     let mut words = Vec::new();
     for region in next.regions() {
         let nodes = next.nodes().iter().filter(|n| n.region == region);
@@ -465,8 +465,8 @@ impl StagedPlan {
         }
         let nodes = &self.effect.nodes;
         let is_grouped = Machines::new(nodes.iter().map(|n| (&*n.name, &*n.machine))).are_shared();
-        if is_grouped && !self.concerns.is_empty() {
-            output::concerns(&self.concerns)?;
+        if is_grouped && !self.warnings.is_empty() {
+            output::warnings(&self.warnings)?;
             output::line("")?;
         }
         self.show_changes()?;
@@ -482,7 +482,7 @@ impl StagedPlan {
             humantime::format_duration(Duration::from_secs(self.effect.seconds.max(1)))
         ))?;
         if !is_grouped {
-            output::concerns(&self.concerns)?;
+            output::warnings(&self.warnings)?;
         }
         output::remark(&format!(
             "\nDo it with: quorate cluster apply {}",

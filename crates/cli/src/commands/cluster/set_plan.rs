@@ -28,7 +28,7 @@ pub(super) struct SetPlan {
     residency: Vec<String>,
     /// The other warnings about this set.
     #[serde(skip)]
-    concerns: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl Transition<'_> {
@@ -57,25 +57,25 @@ impl Transition<'_> {
             bytes_copied: moves.bytes_copied(),
             bytes_freed: moves.bytes_freed(),
             residency: Vec::new(),
-            concerns: Vec::new(),
+            warnings: Vec::new(),
         };
         plan.residency = [
             plan.added_regions(self.next, &moves),
             plan.removed_regions(self.next),
         ]
         .concat();
-        let mut concerns = Vec::new();
+        let mut warnings = Vec::new();
         if self.is_altered(&named.set)
             && let Some(why) = impossible_quorum(&named.set, self.next, buckets)
         {
-            concerns.push(format!("A quorum exceeds the replica count: {why}."));
+            warnings.push(format!("A quorum exceeds the replica count: {why}."));
         }
-        concerns.extend(buckets.iter().filter_map(|one| plan.lost_overlap(one)));
-        concerns.extend(plan.single_copy());
-        concerns.extend(plan.moved_home());
-        concerns.extend(plan.needed_regions());
-        concerns.extend(plan.joint_quorums(self.next));
-        plan.concerns = concerns;
+        warnings.extend(buckets.iter().filter_map(|one| plan.lost_overlap(one)));
+        warnings.extend(plan.single_copy());
+        warnings.extend(plan.moved_home());
+        warnings.extend(plan.needed_regions());
+        warnings.extend(plan.joint_quorums(self.next));
+        plan.warnings = warnings;
         plan
     }
 }
@@ -246,9 +246,9 @@ impl SetPlan {
 
 /// The warnings about all sets. Those about data residency come first, and sets with the same
 /// effect on clients share a line.
-pub(super) fn set_concerns(plans: &[SetPlan]) -> Vec<String> {
+pub(super) fn set_warnings(plans: &[SetPlan]) -> Vec<String> {
     let mut words = Vec::from_iter(plans.iter().flat_map(|plan| plan.residency.clone()));
-    words.extend(plans.iter().flat_map(|plan| plan.concerns.clone()));
+    words.extend(plans.iter().flat_map(|plan| plan.warnings.clone()));
     let mut effects: Vec<(String, String)> = Vec::new();
     for plan in plans {
         for text in plan.effects_on_clients() {
@@ -384,7 +384,7 @@ pub(super) mod tests {
         };
         let plan = transition.plan(transition.changed_sets()[0], &buckets);
         let lines = plan.lines().join("\n");
-        [lines, set_concerns(&[plan]).join("\n")].join("\n")
+        [lines, set_warnings(&[plan]).join("\n")].join("\n")
     }
 
     #[track_caller]
@@ -461,7 +461,7 @@ pub(super) mod tests {
             bytes_copied: 0,
             bytes_freed: 0,
             residency: Vec::new(),
-            concerns: Vec::new(),
+            warnings: Vec::new(),
         };
         plan.after.copies.0.clear();
         let mut orders = bucket("orders", &named, "local_quorum");

@@ -53,7 +53,7 @@ pub(crate) async fn overview(
         match known_layouts(backend, parts).await {
             Ok(known) => overview.check_availability(&status, &known),
             Err(_) => overview
-                .concerns
+                .warnings
                 .push("Availability is unknown, because the layouts could not be read.".to_owned()),
         }
     }

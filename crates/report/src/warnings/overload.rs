@@ -4,8 +4,8 @@ use quorate_protocol::{Offender, Overload};
 
 use crate::nodes::NodeOverview;
 
-/// The concerns about the node with this name.
-pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
+/// The warnings about the node with this name.
+pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
     let client = match &overload.busiest_credential {
         Some(name) => format!("The credential '{name}'"),
         None => "A client with a certificate or without a credential".to_owned(),
@@ -33,7 +33,7 @@ pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = 
     sheds.into_iter().chain(is_overdue)
 }
 
-/// Notes about the clients that have reached a limit. They are not concerns, because any client
+/// Notes about the clients that have reached a limit. They are not warnings, because any client
 /// could then fail `status --check`, and so block a rolling restart.
 pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<String> {
     let mut notes = Vec::new();

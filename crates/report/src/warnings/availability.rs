@@ -8,22 +8,22 @@ use crate::availability::{Availability, Outage};
 const NAMED_MAX: usize = 4;
 
 /// One warning per outage, and one if the layout cannot change.
-pub(crate) fn concerns(
+pub(crate) fn warnings(
     availability: &Availability,
     status: &ClusterStatus,
     live: &LiveLayouts,
 ) -> Vec<String> {
     let has_regions = live.all().any(|layout| layout.regions().count() > 1);
     let describe = |outage| describe(outage, availability.partitions, has_regions);
-    let mut concerns = Vec::from_iter(availability.outages.iter().map(describe));
+    let mut warnings = Vec::from_iter(availability.outages.iter().map(describe));
     if !availability.can_change_layout {
         let hint = down_nodes_hint(status, live);
-        concerns.push(format!(
+        warnings.push(format!(
             "Layout changes fail, because no majority of the nodes may vote. {}",
             hint.as_deref().unwrap_or("Fix the problems below first.")
         ));
     }
-    concerns
+    warnings
 }
 
 /// Says how to continue without the members that do not respond. `None` if all respond.

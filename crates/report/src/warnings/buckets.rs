@@ -11,19 +11,19 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<String> {
     let leaving = BTreeSet::from_iter(leaving);
     let uncovered = nodes.flat_map(|node| &node.uncovered_buckets);
     let uncovered = BTreeSet::from_iter(uncovered);
-    let mut concerns = Vec::from_iter(uncovered.into_iter().map(|name| {
+    let mut warnings = Vec::from_iter(uncovered.into_iter().map(|name| {
         format!(
             "Bucket '{name}' has no replicas, because the cluster has no node in its regions. Drop \
              it, or add a node in one of its regions. Then restore it from a backup."
         )
     }));
     if !leaving.is_empty() {
-        concerns.push(format!(
+        warnings.push(format!(
             "The layout change is stalled, because {}. They accept no writes until then.",
             last_region_text(leaving)
         ));
     }
-    concerns
+    warnings
 }
 
 /// A note for `quorate status` about each superseded generation that a node reports.

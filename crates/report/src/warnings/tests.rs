@@ -44,16 +44,16 @@ fn well(nodes: u64) -> ClusterStatus {
     }
 }
 
-fn concerns_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<String> {
+fn warnings_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<String> {
     let mut status = well(3);
     change(&mut status);
-    Overview::new(&status, &layout(3), NOW).concerns
+    Overview::new(&status, &layout(3), NOW).warnings
 }
 
 #[track_caller]
-fn one(concerns: &[String], parts: &[&str]) {
-    let [only] = concerns else {
-        panic!("one concern is expected: {concerns:?}");
+fn one(warnings: &[String], parts: &[&str]) {
+    let [only] = warnings else {
+        panic!("one warning is expected: {warnings:?}");
     };
     for part in parts {
         assert!(only.contains(part), "{part:?} is not in {only}");
@@ -61,9 +61,9 @@ fn one(concerns: &[String], parts: &[&str]) {
 }
 
 #[test]
-fn a_healthy_cluster_has_no_concerns_and_its_shares_add_up() {
+fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
     let overview = Overview::new(&well(3), &layout(3), NOW);
-    assert_eq!(overview.concerns, Vec::<String>::new());
+    assert_eq!(overview.warnings, Vec::<String>::new());
     let shares: f64 = overview.nodes.iter().map(|node| node.share).sum();
     assert!((shares - 1.0).abs() < 1e-9, "{shares}");
     assert!(
@@ -75,27 +75,27 @@ fn a_healthy_cluster_has_no_concerns_and_its_shares_add_up() {
 }
 
 #[test]
-fn a_certificate_that_is_due_for_renewal_is_a_concern() {
+fn a_certificate_that_is_due_for_renewal_is_a_warning() {
     let times = |renew_s| CertificateTimes {
         since_s: NOW - 100,
         until_s: NOW + 100,
         renew_s,
     };
-    let concerns = concerns_of(|status| {
+    let warnings = warnings_of(|status| {
         for (node, renew_s) in status.nodes.iter_mut().zip([NOW + 60, NOW]) {
             node.certificate = times(renew_s);
         }
     });
     one(
-        &concerns,
+        &warnings,
         &["node-2's certificate expires at 20", "certificates renew"],
     );
 }
 
 #[test]
-fn a_partition_that_is_much_larger_than_the_others_is_a_concern() {
+fn a_partition_that_is_much_larger_than_the_others_is_a_warning() {
     let sizes = |bytes, average_bytes| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             for node in &mut status.nodes {
                 node.largest_partition = Some(LargestPartition {
                     bytes,
@@ -118,9 +118,9 @@ fn a_partition_that_is_much_larger_than_the_others_is_a_concern() {
 }
 
 #[test]
-fn keys_that_never_expire_are_a_concern_once_the_disk_fills_up() {
+fn keys_that_never_expire_are_a_warning_once_the_disk_fills_up() {
     let grown = |keys, disk_free_bytes| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             status.nodes[0].disk_bytes = 100 << 30;
             status.nodes[0].disk_free_bytes = disk_free_bytes;
             status.nodes[0].undated_keys = Some(UndatedKeys {
@@ -138,10 +138,10 @@ fn keys_that_never_expire_are_a_concern_once_the_disk_fills_up() {
 }
 
 #[test]
-fn a_backup_that_is_late_missing_or_endless_is_a_concern() {
+fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
     const DAY: u64 = 86_400;
     let reported = |age_s: Option<u64>, change: fn(&mut BackupStatus)| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             for node in &mut status.nodes {
                 node.uptime_s = 9 * DAY;
                 let mut backup = BackupStatus {
@@ -175,7 +175,7 @@ fn a_backup_that_is_late_missing_or_endless_is_a_concern() {
         &["Look at the backups: one is gone."],
     );
     // A node whose clock is ahead does not make an old backup new.
-    let apart = concerns_of(|status| {
+    let apart = warnings_of(|status| {
         for (node, ahead) in status.nodes.iter_mut().zip([0, 5 * DAY, 0]) {
             node.uptime_s = 9 * DAY;
             node.clock_s += ahead;
@@ -186,12 +186,12 @@ fn a_backup_that_is_late_missing_or_endless_is_a_concern() {
             });
         }
     });
-    let is_late = |concern: &String| concern.contains("should make a backup");
+    let is_late = |warning: &String| warning.contains("should make a backup");
     assert!(apart.iter().any(is_late), "{apart:?}");
 }
 
 #[test]
-fn a_lost_machine_is_one_concern() {
+fn a_lost_machine_is_one_warning() {
     let mut nodes = layout(4).nodes().to_vec();
     for node in &mut nodes[2..] {
         (node.machine, node.zone) = (Some("host-b".into()), "b".into());
@@ -199,33 +199,33 @@ fn a_lost_machine_is_one_concern() {
     let layout = layout(4).next(nodes).unwrap();
     let mut status = well(4);
     status.nodes.pop();
-    let concerns = Overview::new(&status, &layout, NOW).concerns;
-    one(&concerns, &["node-4 does not answer"]);
+    let warnings = Overview::new(&status, &layout, NOW).warnings;
+    one(&warnings, &["node-4 does not answer"]);
     status.nodes.pop();
-    let concerns = Overview::new(&status, &layout, NOW).concerns;
-    one(&concerns, &["Machine host-b (2 nodes) does not answer"]);
+    let warnings = Overview::new(&status, &layout, NOW).warnings;
+    one(&warnings, &["Machine host-b (2 nodes) does not answer"]);
 }
 
 #[test]
 fn a_node_that_is_down_is_named_once_with_its_address() {
-    let concerns = concerns_of(|status| {
+    let warnings = warnings_of(|status| {
         status.nodes.remove(1);
         status.silent.push("node-2".into());
         status.nodes[0].unreachable.push("node-2".into());
         status.nodes[1].unreachable.push("node-2".into());
     });
-    one(&concerns, &["node-2", "node-1", "10.0.0.2:7400"]);
+    one(&warnings, &["node-2", "node-1", "10.0.0.2:7400"]);
 }
 
 #[test]
 fn a_neighbour_in_its_process_says_why_a_node_is_down() {
-    let concerns = concerns_of(|status| {
+    let warnings = warnings_of(|status| {
         status.nodes.remove(1);
         status.silent.push("node-2".into());
         let failure = ("node-2".to_owned(), "its files are corrupt".to_owned());
         status.nodes[1].failed_neighbours.extend([failure]);
     });
-    one(&concerns, &["node-2 cannot run: its files are corrupt."]);
+    one(&warnings, &["node-2 cannot run: its files are corrupt."]);
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.nodes[1].state, NodeState::CutOff);
     one(
-        &overview.concerns,
+        &overview.warnings,
         &["node-2 does not answer node-1", "network"],
     );
     // The node is connected, but does not answer.
@@ -248,15 +248,15 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
 
 #[test]
 fn a_joining_node_that_is_down_is_no_fault_of_the_network() {
-    let concerns = concerns_of(|status| {
+    let warnings = warnings_of(|status| {
         status.silent.push("node-4".into());
         status.nodes[0].unreachable.push("node-4".into());
     });
-    one(&concerns, &["do not answer: node-4.", "cluster progress"]);
+    one(&warnings, &["do not answer: node-4.", "cluster progress"]);
 }
 
 #[test]
-fn a_non_member_is_a_note_and_not_a_concern() {
+fn a_non_member_is_a_note_and_not_a_warning() {
     let mut status = well(3);
     status.non_members.push(NonMember {
         id: quorate_ring::NodeId(4),
@@ -267,7 +267,7 @@ fn a_non_member_is_a_note_and_not_a_concern() {
         is_copy: false,
     });
     let overview = Overview::new(&status, &layout(3), NOW);
-    assert_eq!(overview.concerns, Vec::<String>::new());
+    assert_eq!(overview.warnings, Vec::<String>::new());
     one(
         &overview.notes,
         &["node-4", "10.0.0.4:7400", "cluster plan", "cluster join"],
@@ -282,7 +282,7 @@ fn a_non_member_is_a_note_and_not_a_concern() {
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.notes, Vec::<String>::new());
     one(
-        &overview.concerns,
+        &overview.warnings,
         &["files of node-4, at 10.0.0.4:7400", "Stop it"],
     );
 }
@@ -290,40 +290,40 @@ fn a_non_member_is_a_note_and_not_a_concern() {
 #[test]
 fn an_unhealthy_node_is_named_once_whether_it_answers_or_not() {
     for answering in [2, 3] {
-        let concerns = concerns_of(|status| {
+        let warnings = warnings_of(|status| {
             let unhealthy = vec![(status.nodes[2].id, "it is slow".to_owned())];
             status.nodes.truncate(answering);
             for node in &mut status.nodes {
                 node.unhealthy = unhealthy.clone();
             }
         });
-        one(&concerns, &["node-3 is unhealthy: it is slow."]);
+        one(&warnings, &["node-3 is unhealthy: it is slow."]);
     }
 }
 
 #[test]
-fn a_broken_link_between_two_nodes_is_a_concern() {
-    let concerns = concerns_of(|status| status.nodes[2].unreachable.push("node-2".into()));
-    one(&concerns, &["node-3 cannot reach node-2", "network"]);
+fn a_broken_link_between_two_nodes_is_a_warning() {
+    let warnings = warnings_of(|status| status.nodes[2].unreachable.push("node-2".into()));
+    one(&warnings, &["node-3 cannot reach node-2", "network"]);
 }
 
 #[test]
-fn unready_nodes_full_disks_and_old_layouts_are_concerns() {
-    let concerns = concerns_of(|status| status.nodes[0].not_ready = Some("closing".into()));
-    one(&concerns, &["node-1 is not ready: closing"]);
-    let concerns = concerns_of(|status| status.nodes[0].disk_free_bytes = 5);
-    one(&concerns, &["node-1", "nearly full", "5 bytes"]);
-    let concerns = concerns_of(|status| status.nodes[0].disk_free_bytes = 0);
-    assert_eq!(concerns, Vec::<String>::new(), "0 is unknown");
+fn unready_nodes_full_disks_and_old_layouts_are_warnings() {
+    let warnings = warnings_of(|status| status.nodes[0].not_ready = Some("closing".into()));
+    one(&warnings, &["node-1 is not ready: closing"]);
+    let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 5);
+    one(&warnings, &["node-1", "nearly full", "5 bytes"]);
+    let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 0);
+    assert_eq!(warnings, Vec::<String>::new(), "0 is unknown");
     let refuses = |status: &mut ClusterStatus| status.nodes[0].disk_reserve_bytes = 2_000;
     one(
-        &concerns_of(refuses),
+        &warnings_of(refuses),
         &["node-1", "forwards puts", "reads and deletes go on"],
     );
     let waits = |status: &mut ClusterStatus| status.nodes[1].disk_backlog_bytes = 100 << 20;
-    one(&concerns_of(waits), &["node-2's disk is slow", "100 MiB"]);
+    one(&warnings_of(waits), &["node-2's disk is slow", "100 MiB"]);
     let another = |layout_s| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             status.nodes[2].layout_version = 2;
             status.nodes[2].layout_s = layout_s;
         })
@@ -331,21 +331,21 @@ fn unready_nodes_full_disks_and_old_layouts_are_concerns() {
     assert_eq!(
         another(3),
         Vec::<String>::new(),
-        "a layout of a few seconds is no concern"
+        "a layout of a few seconds is no warning"
     );
-    let concerns = another(60);
-    assert_eq!(concerns.len(), 2, "{concerns:?}");
-    assert!(concerns[1].starts_with("node-2 has layout version 1, and node-3 has had 2 for 1m"));
+    let warnings = another(60);
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert!(warnings[1].starts_with("node-2 has layout version 1, and node-3 has had 2 for 1m"));
 }
 
 #[test]
-fn lost_state_and_corruption_are_concerns() {
-    let concerns = concerns_of(|status| status.nodes[1].maintenance.recovering = 7);
-    one(&concerns, &["node-2 has lost state", "7 partitions"]);
-    let concerns = concerns_of(|status| status.nodes[1].maintenance.corrupt_keys = 3);
-    one(&concerns, &["node-2", "3 corrupt records", "disk"]);
+fn lost_state_and_corruption_are_warnings() {
+    let warnings = warnings_of(|status| status.nodes[1].maintenance.recovering = 7);
+    one(&warnings, &["node-2 has lost state", "7 partitions"]);
+    let warnings = warnings_of(|status| status.nodes[1].maintenance.corrupt_keys = 3);
+    one(&warnings, &["node-2", "3 corrupt records", "disk"]);
     let unverified = |uptime_s| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             status.nodes[2].maintenance.state = quorate_protocol::LifecycleState::Verifying;
             status.nodes[2].uptime_s = uptime_s;
         })
@@ -356,49 +356,49 @@ fn lost_state_and_corruption_are_concerns() {
 
 #[test]
 fn the_node_whose_secret_differs_is_named() {
-    let concerns = concerns_of(|status| status.nodes[1].secret = 7);
-    one(&concerns, &["The `secret` of node-2 differs", "Copy"]);
+    let warnings = warnings_of(|status| status.nodes[1].secret = 7);
+    one(&warnings, &["The `secret` of node-2 differs", "Copy"]);
     let mut two = well(2);
     two.nodes[0].secret = 7;
     let overview = Overview::new(&two, &layout(2), NOW);
-    one(&overview.concerns, &["files of node-1 and node-2 differ"]);
+    one(&overview.warnings, &["files of node-1 and node-2 differ"]);
 }
 
 #[test]
 fn a_clock_fault_is_reported_once_with_its_consequences() {
-    let concerns = concerns_of(|status| {
+    let warnings = warnings_of(|status| {
         status.nodes[2].clock_s = NOW + 365 * 86_400;
         status.nodes[2].clock_fault = Some("node-3's clock is 365d ahead".into());
     });
     one(
-        &concerns,
+        &warnings,
         &["node-3's clock is 365d ahead. ", "NTP", "`lww`", "ttl"],
     );
 }
 
 #[test]
 fn a_clock_an_hour_off_is_named_with_the_remedy() {
-    let concerns = concerns_of(|status| status.nodes[1].clock_s = NOW - 3_600);
-    one(&concerns, &["node-2's clock is 1h behind", "`lww`", "NTP"]);
-    let concerns = concerns_of(|status| status.nodes[1].clock_s = NOW + 3_725);
-    one(&concerns, &["node-2's clock is 1h2m ahead"]);
-    let concerns = concerns_of(|status| status.nodes[1].clock_s = 0);
-    assert_eq!(concerns, Vec::<String>::new(), "0 is unknown");
+    let warnings = warnings_of(|status| status.nodes[1].clock_s = NOW - 3_600);
+    one(&warnings, &["node-2's clock is 1h behind", "`lww`", "NTP"]);
+    let warnings = warnings_of(|status| status.nodes[1].clock_s = NOW + 3_725);
+    one(&warnings, &["node-2's clock is 1h2m ahead"]);
+    let warnings = warnings_of(|status| status.nodes[1].clock_s = 0);
+    assert_eq!(warnings, Vec::<String>::new(), "0 is unknown");
     // Two nodes, and a caller whose clock agrees with one of them.
     let mut two = well(2);
     two.nodes[0].clock_s = NOW - 3_600;
     one(
-        &Overview::new(&two, &layout(2), NOW).concerns,
+        &Overview::new(&two, &layout(2), NOW).warnings,
         &["node-1's clock is 1h behind"],
     );
     one(
-        &Overview::new(&two, &layout(2), 0).concerns,
+        &Overview::new(&two, &layout(2), 0).warnings,
         &["node-1 and node-2", "apart"],
     );
     let mut single = well(1);
     single.nodes[0].clock_s = NOW - 3_600;
     one(
-        &Overview::new(&single, &layout(1), NOW).concerns,
+        &Overview::new(&single, &layout(1), NOW).warnings,
         &["node-1 and this machine", "1h"],
     );
 }
@@ -406,7 +406,7 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
 #[test]
 fn a_node_that_sheds_is_named_with_its_busiest_client() {
     let sheds = |credential: Option<&str>| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             status.nodes[1].traffic.overload = Some(Overload {
                 refused: 1_234,
                 busiest_percent: 87,
@@ -423,9 +423,9 @@ fn a_node_that_sheds_is_named_with_its_busiest_client() {
 }
 
 #[test]
-fn deferred_work_that_runs_despite_an_overload_is_a_concern_of_its_own() {
+fn deferred_work_that_runs_despite_an_overload_is_a_warning_of_its_own() {
     let runs_deferred_work = |refused| {
-        concerns_of(|status| {
+        warnings_of(|status| {
             status.nodes[2].traffic.overload = Some(Overload {
                 refused,
                 runs_deferred_work: true,

@@ -48,7 +48,7 @@ const LAYOUT_S_MAX: u64 = 10;
 const UNVERIFIED_S_MAX: u64 = 10;
 
 /// The problems of the nodes, except those between regions, each as a text that says what to do.
-pub(crate) fn concerns(
+pub(crate) fn warnings(
     nodes: &[NodeOverview],
     regions: &[RegionOverview],
     links: &[RegionLink],
@@ -56,7 +56,7 @@ pub(crate) fn concerns(
     now_s: u64,
 ) -> Vec<String> {
     let machines = Machines::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
-    let mut concerns = Vec::new();
+    let mut warnings = Vec::new();
     let is_unreachable = |node: &&NodeOverview| {
         let mut regions = regions.iter().filter(|region| region.name == node.region);
         regions.any(|region| region.state == RegionState::Unreachable)
@@ -69,7 +69,7 @@ pub(crate) fn concerns(
     let others = others.filter(|node| {
         node.state != NodeState::CutOff || !regions::is_saturated(links, here, &node.region)
     });
-    concerns.extend(others.filter_map(|node| unavailable(node, nodes, status)));
+    warnings.extend(others.filter_map(|node| unavailable(node, nodes, status)));
     // A node that joins is not in the layout of the overview yet.
     let mut changing = Vec::from_iter(status.silent.iter().map(String::as_str));
     changing.retain(|name| {
@@ -77,12 +77,12 @@ pub(crate) fn concerns(
         nodes.iter().all(|node| node.name != *name) && missed.any(|missed| missed == name)
     });
     if !changing.is_empty() {
-        concerns.push(format!(
+        warnings.push(format!(
             "A layout change has nodes that do not answer: {}. Run `quorate cluster progress`.",
             changing.join(", ")
         ));
     }
-    // An unreachable node needs no further concern if it is down, or if its whole region is
+    // An unreachable node needs no further warning if it is down, or if its whole region is
     // unreachable from the region of the node that reports it, or behind a saturated link.
     let is_told = |name: &str, by: &NodeOverview| {
         let mut nodes = nodes.iter();
@@ -108,7 +108,7 @@ pub(crate) fn concerns(
             .filter(|name| !is_told(name, node) && !changing.contains(name))
             .collect();
         if !unseen.is_empty() {
-            concerns.push(format!(
+            warnings.push(format!(
                 "{} cannot reach {}, but other nodes can: look at the network between them.",
                 node.name,
                 machines.names(&unseen).join(", ")
@@ -117,7 +117,7 @@ pub(crate) fn concerns(
         if let Some(newest) = newest
             && reported.layout_version < newest.layout_version
         {
-            concerns.push(format!(
+            warnings.push(format!(
                 "{} has layout version {}, and {} has had {} for {}: they refuse each other's \
                  requests. Check the network and the disk space of {}, and read its log.",
                 node.name,
@@ -128,26 +128,26 @@ pub(crate) fn concerns(
                 node.name
             ));
         }
-        concerns.extend(own_problems(&node.name, reported));
+        warnings.extend(own_problems(&node.name, reported));
     }
-    concerns.extend(buckets::uncovered(status));
-    concerns.extend(large_partition(nodes));
-    concerns.extend(undated_keys(nodes));
-    concerns.extend(backups::late(nodes));
-    concerns.extend(backups::warning(nodes));
-    concerns.extend(clocks(nodes, now_s));
-    concerns.extend(secrets(status));
+    warnings.extend(buckets::uncovered(status));
+    warnings.extend(large_partition(nodes));
+    warnings.extend(undated_keys(nodes));
+    warnings.extend(backups::late(nodes));
+    warnings.extend(backups::warning(nodes));
+    warnings.extend(clocks(nodes, now_s));
+    warnings.extend(secrets(status));
     let copies = status
         .non_members
         .iter()
         .filter(|non_member| non_member.is_copy);
-    concerns.extend(copies.map(|NonMember { name, quic, .. }| {
+    warnings.extend(copies.map(|NonMember { name, quic, .. }| {
         format!(
             "A second process runs with the files of {name}, at {quic}, and the other nodes refuse \
              it. Stop it. To use its host, create a new node with `quorate admit`."
         )
     }));
-    machines.group(&concerns)
+    machines.group(&warnings)
 }
 
 /// Why a node cannot serve requests, as the node that was asked sees it. If all nodes of a machine
@@ -208,10 +208,10 @@ fn unavailable(
 
 /// The problems that a node reports of itself.
 fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
-    let mut concerns = Vec::new();
+    let mut warnings = Vec::new();
     let maintenance = &reported.maintenance;
     if maintenance.recovering > 0 {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name} has lost state and is recovering it from the other replicas: {} partitions are \
              left. It answers no reads of these partitions until then.",
             maintenance.recovering
@@ -224,24 +224,24 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
         LifecycleState::Active | LifecycleState::Waiting
     );
     if is_stuck && reported.uptime_s > UNVERIFIED_S_MAX {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name} is in the state {}: {}. Start the nodes that are down, or check its network.",
             maintenance.state.name(),
             maintenance.state.reason()
         ));
     }
     if maintenance.corrupt_keys > 0 {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name} has found {} corrupt records, which are being repaired from the other \
              replicas: check its disk.",
             maintenance.corrupt_keys
         ));
     }
     let overload = reported.traffic.overload.iter();
-    concerns.extend(overload.flat_map(|overload| overload::concerns(overload, name)));
+    warnings.extend(overload.flat_map(|overload| overload::warnings(overload, name)));
     let certificate = &reported.certificate;
     if certificate.is_due(reported.clock_s) {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name}'s certificate expires at {}. After that, no node or client can connect to it: \
              renew it with `quorate certificates renew` on the machine that has the CA's \
              private key.",
@@ -249,7 +249,7 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
         ));
     }
     if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name}'s disk is slow: {} MiB of writes wait for it. With {} to {} MiB, depending on \
              its memory, the node refuses writes, and gets them from the other replicas later. \
              Check the disk, and what else uses it.",
@@ -261,20 +261,20 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
     let is_low =
         reported.disk_free_bytes < (reported.disk_bytes + reported.disk_free_bytes) / FREE_PART_MIN;
     if reported.disk_free_bytes < reported.disk_reserve_bytes {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name}'s disk is nearly full: {} bytes are free, and it stores new values only \
              with at least {}. Until then, it forwards puts to other replicas; reads and \
              deletes go on.",
             reported.disk_free_bytes, reported.disk_reserve_bytes
         ));
     } else if is_low && reported.disk_free_bytes > 0 {
-        concerns.push(format!(
+        warnings.push(format!(
             "{name}'s disk is nearly full: {} bytes are free, and its data takes {}. Free some \
              space, or add nodes.",
             reported.disk_free_bytes, reported.disk_bytes
         ));
     }
-    concerns
+    warnings
 }
 
 /// Reports the largest partition if it is much larger than the others. All its replicas find it, so
@@ -386,7 +386,7 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
              `lww` buckets and to registers in maps, and values with a ttl."
         ))
     });
-    let mut concerns: Vec<String> = faults.collect();
+    let mut warnings: Vec<String> = faults.collect();
     let mut all: Vec<u64> = reported
         .iter()
         .map(|(_, reported)| reported.clock_s)
@@ -395,30 +395,30 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
     all.extend((now_s > 0).then_some(now_s));
     all.sort_unstable();
     let Some(&median) = all.get(all.len() / 2) else {
-        return concerns;
+        return warnings;
     };
     let silent = reported
         .iter()
         .filter(|(_, reported)| reported.clock_fault.is_none());
     // With only two clocks, it is unknown which of them is wrong.
     if let [first, last] = all[..] {
-        if last - first > CLOCK_S_MAX && concerns.is_empty() {
+        if last - first > CLOCK_S_MAX && warnings.is_empty() {
             let names: Vec<&str> = silent.map(|(node, _)| node.name.as_str()).collect();
             let here = if names.len() == 1 {
                 " and this machine"
             } else {
                 ""
             };
-            concerns.push(format!(
+            warnings.push(format!(
                 "The clocks of {}{here} are {} apart. {REMEDY}",
                 names.join(" and "),
                 span_text(last - first)
             ));
         }
-        return concerns;
+        return warnings;
     }
     let apart = silent.filter(|(_, reported)| reported.clock_s.abs_diff(median) > CLOCK_S_MAX);
-    concerns.extend(apart.map(|(node, reported)| {
+    warnings.extend(apart.map(|(node, reported)| {
         let way = if reported.clock_s < median {
             "behind"
         } else {
@@ -430,7 +430,7 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
             span_text(reported.clock_s.abs_diff(median))
         )
     }));
-    concerns
+    warnings
 }
 
 /// Names the regions on both sides, if the clocks of half of the nodes contradict the other half.

@@ -10,8 +10,8 @@ use crate::nodes::NodeOverview;
 /// A note names at most so many kinds of refusals, the most frequent ones.
 const NAMED_MAX: usize = 8;
 
-/// Names the commands that the nodes have refused in the last hour. This is a note and no concern,
-/// because any client can cause it, and an update waits until there are no concerns.
+/// Names the commands that the nodes have refused in the last hour. This is a note and no warning,
+/// because any client can cause it, and an update waits until there are no warnings.
 pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<String> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let frontends = reported.filter_map(|reported| reported.traffic.redis.as_ref());
