@@ -146,7 +146,7 @@ fn report() {
     let layers = &[
         "alteration fixtures machines moves nodes",
         "availability erasure regions staged stalls",
-        "warnings progress",
+        "health progress",
         "overview",
     ];
     assert_layers("report", &[], layers);

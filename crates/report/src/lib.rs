@@ -14,6 +14,7 @@ mod availability;
 mod erasure;
 #[cfg(test)]
 mod fixtures;
+mod health;
 mod machines;
 mod moves;
 mod nodes;
@@ -22,11 +23,11 @@ mod progress;
 mod regions;
 mod staged;
 mod stalls;
-mod warnings;
 
 pub use alteration::{STAGED_SET_PREFIX, StagedAlteration};
 pub use availability::{Availability, Outage};
 pub use erasure::{Erasure, ErasureState};
+pub use health::availability::down_nodes_hint;
 pub use machines::{Machines, group_in_order};
 pub use moves::SetMoves;
 pub use nodes::{NodeOverview, NodeState, ReportedStatus};
@@ -34,4 +35,3 @@ pub use overview::Overview;
 pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use regions::{RegionOverview, RegionState};
 pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
-pub use warnings::availability::down_nodes_hint;

@@ -11,7 +11,7 @@ use crate::availability::Availability;
 use crate::machines::Machines;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview};
-use crate::{erasure, warnings};
+use crate::{erasure, health};
 
 /// The overview of a cluster, from one of its nodes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -95,10 +95,10 @@ impl Overview {
         nodes.sort_by_key(|node| node.id);
         let regions = regions::overview(&nodes, &links, here);
         let catching_up = regions::notes(&links);
-        let last_backup = warnings::backups::last(&nodes);
-        let refusals = warnings::redis::refusals(&nodes);
-        let offenders = warnings::overload::offenders(&nodes);
-        let mut warnings = warnings::warnings(&nodes, &regions, &links, status, now_s);
+        let last_backup = health::backups::last(&nodes);
+        let refusals = health::redis::refusals(&nodes);
+        let offenders = health::overload::offenders(&nodes);
+        let mut warnings = health::warnings(&nodes, &regions, &links, status, now_s);
         warnings.splice(
             0..0,
             regions::warnings(&regions, &links, &status.node, here),
@@ -121,8 +121,8 @@ impl Overview {
                 .chain(last_backup)
                 .chain(refusals)
                 .chain(offenders)
-                .chain(warnings::expired::notes(status))
-                .chain(warnings::buckets::superseded(status))
+                .chain(health::expired::notes(status))
+                .chain(health::buckets::superseded(status))
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),
@@ -135,7 +135,7 @@ impl Overview {
         let cut_off = self.nodes.iter().filter(|n| n.state == NodeState::CutOff);
         let cut_off: BTreeSet<NodeId> = cut_off.map(|node| node.id).collect();
         let availability = Availability::new(status, known, &cut_off);
-        let warnings = warnings::availability::warnings(&availability, status, &known.live);
+        let warnings = health::availability::warnings(&availability, status, &known.live);
         self.warnings.splice(0..0, warnings);
         self.availability = Some(availability);
     }
