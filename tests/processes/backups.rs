@@ -203,7 +203,7 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     assert!(wait_until(BOUND, || {
         let status = status();
         let text = status.text();
-        text.contains("The last backup began") && !text.contains("cannot read the key")
+        text.contains("[backup_status]: Latest backup") && !text.contains("cannot read the key")
     }));
     let verified = cluster.cli(&["backup", "verify", "--from", &place]);
     assert!(verified.expect(0).text().contains("complete"));

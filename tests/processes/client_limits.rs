@@ -83,7 +83,7 @@ pub(crate) fn assert_served(config: &str, key: &str, value: &str) {
 
 /// Asserts that the status and the log name the credential `greedy`.
 pub(crate) fn assert_named(cluster: &mut Cluster, limit: &str) {
-    let text = format!("client 'greedy' reached its limit of {limit}");
+    let text = format!("'greedy' reached its limit of {limit}");
     let notes = || cluster.ok(&["status", "-o", "json"]).json()["notes"].to_string();
     let is_named = wait_until(Duration::from_secs(20), || notes().contains(&text));
     assert!(is_named, "{}", notes());

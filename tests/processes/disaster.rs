@@ -63,7 +63,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
         cluster.kill_node(4);
         fs::remove_dir_all(file.parent().expect("a directory").join("data")).expect("it is lost");
         cluster.ok(&["cluster", "resume"]);
-        let waits = "waiting for node-4, which does not answer";
+        let waits = "[node_down]: node-4";
         let is_reported = || {
             let progress = cluster.cli(&["cluster", "progress"]);
             progress.text().contains(waits)
@@ -119,7 +119,7 @@ fn the_last_of_three_nodes_continues_only_if_the_loss_is_accepted() {
         "--dead", "node-2", "--dead", "node-3", "--join", files[0], "--join", files[1],
     ];
     let with = |arguments: &[&str]| cluster.cli(&[&["cluster"], arguments, &named].concat());
-    let answers = || with(&["plan"]).text().contains("of 256 partitions");
+    let answers = || with(&["plan"]).text().contains("[possible_write_loss]");
     assert!(wait_until(BOUND, answers), "{}", with(&["plan"]).text());
     let plan = with(&["plan", "-o", "json"]).expect(0).json();
     assert_eq!(

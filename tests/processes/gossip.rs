@@ -110,7 +110,7 @@ fn status_shows_a_node_that_is_in_no_layout() {
         "node-4",
         "in no layout",
         "quorate cluster join",
-        "All is well.",
+        "Cluster is healthy.",
     ];
     assert!(wait_until(SOON, || sees(&cluster, &words)));
     assert_eq!(cluster.metric(1, "quorate_peers"), Some(2));

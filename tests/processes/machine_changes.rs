@@ -161,7 +161,7 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
     });
 
     let status = || machines.cluster.ok(&["status"]).text().to_owned();
-    let lost = format!("! Machine machine-2 ({per_machine} nodes) does not answer");
+    let lost = format!("warning[machine_down]: Machine machine-2 ({per_machine} nodes)");
     assert!(
         wait_until(BOUND, || status().starts_with(&lost)),
         "{}",
@@ -230,11 +230,11 @@ fn one_command_replaces_or_drains_a_machine() {
             .cluster
             .cli(&["status"])
             .text()
-            .starts_with("! Machine")
+            .starts_with("warning[machine_down]")
     };
     assert!(wait_until(BOUND, is_noticed));
     let plan = machines.change(&["plan"]);
-    assert!(plan[0].ends_with("This applies to machine-3 (2 nodes).") && plan[1].is_empty());
+    assert!(plan[0].ends_with("Affects machine-3 (2 nodes).") && plan[1].is_empty());
     assert_eq!(
         machines.change(&["revert", "machine-4"]),
         ["Removed: node-7, node-8."]

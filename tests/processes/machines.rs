@@ -38,11 +38,7 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
     cluster.await_node(1);
     let failed = |cluster: &Cluster| cluster.metric(1, "quorate_failed_neighbours");
     let is_named = || {
-        let parts = [
-            "node-2 cannot run",
-            "node-2/data is corrupt",
-            "tries to start it again",
-        ];
+        let parts = ["node_failed", r#"["node-2"]"#, "node-2/data is corrupt"];
         let is_it = |warning: &String| parts.iter().all(|part| warning.contains(part));
         warnings(&cluster).iter().any(is_it)
     };
@@ -69,10 +65,11 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
     );
 }
 
-/// The problems that `quorate status` shows.
+/// The warnings of `quorate status`, each as JSON text.
 fn warnings(cluster: &Cluster) -> Vec<String> {
     let status = cluster.ok(&["status", "-o", "json"]).json();
-    serde_json::from_value(status["warnings"].clone()).expect("a list of texts")
+    let warnings = status["warnings"].as_array().expect("a list");
+    warnings.iter().map(ToString::to_string).collect()
 }
 
 #[test]

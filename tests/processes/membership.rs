@@ -208,18 +208,18 @@ fn a_dead_node_is_replaced_by_a_new_one() {
     cluster.ok(&["cluster", "replace", "node-2", file]);
     let plan = cluster.ok(&["cluster", "plan"]);
     assert!(
-        plan.text().contains("! node-2 does not answer"),
+        plan.text().contains("[node_down]: node-2"),
         "{}",
         plan.text()
     );
     cluster.ok(&["cluster", "revert"]);
     cluster.ok(&["cluster", "replace", "node-2", file, "--dead"]);
     let plan = cluster.ok(&["cluster", "plan"]);
-    assert!(!plan.text().contains('!'), "{}", plan.text());
+    assert!(!plan.text().contains("]: "), "{}", plan.text());
     cluster.ok(&["cluster", "pause"]);
     let plan = cluster.ok(&["cluster", "plan"]);
     assert!(
-        plan.text().contains("! Bootstrapping is paused"),
+        plan.text().contains("[bootstrap_paused]"),
         "{}",
         plan.text()
     );
@@ -238,7 +238,7 @@ fn a_dead_node_is_replaced_by_a_new_one() {
         0,
         "{output}"
     );
-    let note = format!("A change to layout version {version} is in progress.");
+    let note = format!("[layout_change_in_progress]: Layout change to version {version}");
     let has_note = || cluster.ok(&["status"]).text().contains(&note);
     assert!(has_note(), "the status names the change");
     cluster.ok(&["cluster", "resume", "--bytes-per-second", "5000000"]);
@@ -306,7 +306,7 @@ fn changes_of_weights_and_zones_interrupt_no_request() {
         let refused = cluster.cli(&["cluster", "apply", "--version", "2", "--plan", "12345678"]);
         assert_eq!(refused.code, Some(1), "there is no such plan");
         let plan = cluster.ok(&["cluster", "plan"]);
-        assert!(plan.text().contains("two of them are in one zone"));
+        assert!(plan.text().contains("[too_few_zones]"));
         let version = apply(&cluster);
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),

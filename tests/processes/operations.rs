@@ -25,7 +25,7 @@ fn status_shows_nodes_and_problems() {
         "node-3",
         "SHARE",
         "33.3%",
-        "All is well.",
+        "Cluster is healthy.",
     ] {
         assert!(well.text().contains(word), "{word}: {well:?}");
     }
@@ -54,17 +54,14 @@ fn status_shows_nodes_and_problems() {
         cluster.cli(&["status", "--endpoint", &one, "--check"]).code == Some(1)
     }));
     let down = cluster.ok(&["status", "--endpoint", &one]);
-    assert!(
-        down.text().contains("! node-3 does not answer node-1"),
-        "{down:?}"
-    );
-    assert!(!down.text().contains("All is well"), "{down:?}");
+    assert!(down.text().contains("]: node-3"), "{down:?}");
+    assert!(!down.text().contains("Cluster is healthy"), "{down:?}");
     // A node without a quorum still answers status requests.
     cluster.kill_node(2);
     assert!(wait_until(SOON, || {
         let alone = cluster.ok(&["status", "--endpoint", &one]);
-        alone.text().contains("! node-1 is not ready")
-            && alone.text().contains("! node-2 does not answer")
+        alone.text().contains("[node_not_ready]: node-1")
+            && alone.text().contains("[node_down]: node-2")
     }));
     cluster.kill_node(1);
     let nobody = cluster.cli(&["status", "--endpoint", &one]).expect(1);

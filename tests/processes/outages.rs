@@ -50,15 +50,15 @@ fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
     );
     cluster.kill_nodes(&[2, 3]);
 
-    let eventual = "! Reads and writes fail in 16 of 16 partitions of eventual bucket 'cart'";
+    let eventual = "bucket 'cart' (replica set default): reads and writes fail in 16 of 16";
     let status = await_status(&cluster, eventual);
     println!("{status}");
     assert_says(&status, "Reads with r=1 still work.");
     assert_says(
         &status,
-        "16 of 16 partitions of linearizable bucket 'locks'",
+        "[quorum_unavailable]: Quorum unavailable for linearizable bucket 'locks'",
     );
-    assert_says(&status, "! Layout changes fail");
+    assert_says(&status, "[layout_quorum_unavailable]");
     let json = cluster.ok(&["status", "-o", "json"]).json();
     assert_eq!(json["availability"]["can_change_layout"], false);
     assert_eq!(json["availability"]["outages"][0]["failing_writes"], 16);
@@ -116,8 +116,8 @@ fn the_status_and_the_log_follow_the_recovery_of_a_replaced_disk() {
     fs::remove_dir_all(cluster.data_dir(2)).expect("the disk is lost");
     cluster.start_node(2);
 
-    let status = await_status(&cluster, "! Reads fail in 16 of 16 partitions");
-    assert_says(&status, "node-2 has lost state");
+    let status = await_status(&cluster, "reads fail in 16 of 16 partitions");
+    assert_says(&status, "[node_recovering]: node-2");
     run(&cluster, 1, "get cart ada");
     let await_log = |cluster: &mut Cluster, words: &str| {
         let node = cluster.node(2);
@@ -146,7 +146,7 @@ fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
     cluster.kill_node(2);
     fs::remove_dir_all(cluster.data_dir(2)).expect("the disk is lost");
     cluster.start_node(2);
-    await_status(&cluster, "node-2 has lost state");
+    await_status(&cluster, "[node_recovering]: node-2");
     let plan = run(&cluster, 0, plan);
     assert_says(&plan, "node-2 may have lost state");
     let mut lines = plan.lines();

@@ -49,6 +49,6 @@ fn the_plan_warns_if_a_node_gets_too_few_partitions() {
         cluster.ok(&["cluster", "plan"]).text().to_owned()
     };
     let (four, five) = (plan_with(4), plan_with(5));
-    assert!(!four.contains("will hold only"), "{four}");
-    assert!(five.contains("will hold only 8 of 16 partitions"), "{five}");
+    assert!(!four.contains("[too_few_partitions]"), "{four}");
+    assert!(five.contains("will own 8 of 16"), "{five}");
 }

@@ -32,7 +32,11 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
     let is_named = wait_until(START_MAX, || status().contains(named));
     assert!(is_named, "{}", status());
     // Otherwise any client could hold up an update.
-    assert!(!status().contains("! Commands"), "{}", status());
+    assert!(
+        status().contains("info[redis_commands_rejected]"),
+        "{}",
+        status()
+    );
 
     let log = cluster.node(1).log();
     let logged = log.matches("a command of a Redis client was refused");

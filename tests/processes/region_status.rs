@@ -92,10 +92,10 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let cut_off = table("ap is cut off");
     assert!(cut_off.contains("2 nodes in ap"), "{cut_off}");
     assert!(!cut_off.contains("node-3") && !cut_off.contains("node-6"));
-    let warnings = cut_off.lines().filter(|line| line.starts_with('!'));
+    let warnings = cut_off.lines().filter(|line| is_warning(line));
     let warnings: Vec<&str> = warnings.collect();
     assert_eq!(warnings.len(), 1, "{cut_off}");
-    let words = "! Region ap has been unreachable for";
+    let words = "critical[region_unreachable]: Region ap has been";
     assert!(warnings[0].starts_with(words), "{cut_off}");
     let all = overview();
     assert_eq!(all["regions"][0]["not_up"], json!(["node-3", "node-6"]));
@@ -134,8 +134,7 @@ fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
         println!("{}", table.text());
         table.text().to_owned()
     };
-    let link = "The link from region eu to region us";
-    let is_named = |text: &str| text.contains(&format!("! {link} cannot keep up: us is "));
+    let is_named = |text: &str| text.contains("[region_link_saturated]: Link from region eu to us");
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&is_over);
@@ -155,16 +154,20 @@ fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
             assert!(wait_until(TIMEOUT, || {
                 std::thread::sleep(Duration::from_secs(2));
                 let text = status(node);
-                is_named(&text) && text.matches("\n! ").count() == 1
+                is_named(&text) && text.lines().filter(|line| is_warning(line)).count() == 1
             }));
         }
     });
     assert!(wait_until(TIMEOUT, || {
         std::thread::sleep(Duration::from_secs(2));
         let text = status(EU);
-        text.contains(&format!("{link} is catching up")) && !is_named(&text)
+        text.contains("[region_catching_up]") && !is_named(&text)
     }));
     // The node behind the link may answer too late until the queue is empty.
     network.set_regions("eu", "us", Link::default());
-    assert!(wait_until(TIMEOUT, || status(EU).contains("All is well.")));
+    assert!(wait_until(TIMEOUT, || status(EU).contains("Cluster is healthy.")));
+}
+
+fn is_warning(line: &str) -> bool {
+    line.starts_with("warning[") || line.starts_with("critical[")
 }

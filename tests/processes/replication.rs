@@ -223,14 +223,17 @@ fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_erases_them() {
 fn check_plan(cluster: &Cluster) {
     let plan = run(cluster, 0, "cluster plan");
     for words in [
-        "of replica set shop, with the buckets: counter-0, lww-0, notes, redis-0, register-0",
-        "quorum will mean 4 of 6 copies, across the regions eu, us",
-        "In replica set shop, a read with local_quorum can miss",
-        "In replica set shop, Redis locks and INCR will hold only in each region",
+        "(buckets: counter-0, lww-0, notes, redis-0, register-0",
+        "4 of 6 replicas across regions eu, us",
+        "[stale_local_reads]: In replica set shop,",
+        "[regional_atomicity]: In replica set shop,",
     ] {
         assert_says(&plan, words);
     }
-    for words in ["of replica set default", "ledger, Redis locks"] {
+    for words in [
+        "[replication_region_added]: Replica set default",
+        "ledger, Redis locks",
+    ] {
         assert!(!plan.contains(words), "{plan}");
     }
     let plan = || cluster.ok(&["cluster", "plan", "-o", "json"]).json();
@@ -328,7 +331,7 @@ fn a_move_is_reverted_if_the_target_region_dies() {
     let line = "cluster dead node-4 node-5 node-6 --accept-loss";
     let declared = run(&cluster, 0, line);
     for set in SETS {
-        let words = format!("Replica set {set} goes back to n=3 and regions eu");
+        let words = format!("Replica set {set} reverts to n=3 and regions eu");
         assert_says(&plan, &words);
         assert_says(&declared, &words);
     }

@@ -169,7 +169,7 @@ fn a_bucket_of_a_lost_region_fails_until_the_region_returns() {
     let is_alone = || cluster.metric(1, "quorate_peers_up") == Some(0);
     assert!(wait_until(BOUND, is_alone));
     let plan = run(&cluster, 0, "cluster plan --dead node-2");
-    assert_says(&plan, "Bucket 'american' loses all its data");
+    assert_says(&plan, "[bucket_data_loss]: Bucket 'american'");
     let apply_loss = "cluster apply --version 2 --dead node-2";
     assert_says(&run(&cluster, 1, apply_loss), "--accept-loss");
     run(&cluster, 0, &format!("{apply_loss} --accept-loss"));
@@ -198,7 +198,10 @@ fn a_bucket_of_a_lost_region_fails_until_the_region_returns() {
         assert_says(&reply, "bucket 'redis-0' has no replicas");
     }
     let status = cluster.cli(&["status"]);
-    assert_says(status.text(), "! Bucket 'american' has no replicas");
+    assert_says(
+        status.text(),
+        "[bucket_without_replicas]: Bucket 'american'",
+    );
 
     // A new backup lacks the lost bucket. A restore names the backup that has it.
     assert_says(&run(&cluster, 1, &backup), "left out bucket 'american'");

@@ -151,10 +151,7 @@ fn a_cluster_is_updated_node_by_node_and_back() {
             "{early:?}"
         );
         let status = cluster.ok(&["status"]);
-        assert!(
-            status.text().contains("`quorate cluster upgrade`"),
-            "{status:?}"
-        );
+        assert!(status.text().contains("[upgrade_ready]"), "{status:?}");
         cluster.ok(&["cluster", "upgrade"]);
         let status = cluster.ok(&["status"]);
         assert!(!status.text().contains("upgrade"), "{status:?}");

@@ -144,7 +144,7 @@ fn protocol() {
 #[test]
 fn report() {
     let layers = &[
-        "alteration fixtures machines moves nodes",
+        "alteration fixtures machines moves nodes warning",
         "availability erasure regions staged stalls",
         "health progress",
         "overview",

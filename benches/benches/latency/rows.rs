@@ -386,9 +386,12 @@ fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mu
 fn status_names_subject(nodes: &Nodes) -> bool {
     let status = nodes.status();
     let report: Json = serde_json::from_slice(&status.stdout).unwrap_or_default();
-    let warnings = report["warnings"].to_string();
+    let warnings = &report["warnings"];
     eprintln!("  status: {warnings}");
-    status.code == Some(1) && warnings.contains(&format!("node-{}", nodes.subject()))
+    let subject = Json::from(format!("node-{}", nodes.subject()));
+    let warnings = warnings.as_array().into_iter().flatten();
+    let mut affected = warnings.filter_map(|warning| warning["nodes"].as_array());
+    status.code == Some(1) && affected.any(|names| names.contains(&subject))
 }
 
 pub(crate) fn killed(nodes: &mut Nodes, _: f64) -> Run {

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use comfy_table::{CellAlignment, ContentArrangement, presets};
 use quorate_protocol::Value;
+use quorate_report::Warning;
 use serde::Serialize;
 
 use crate::failure::Failure;
@@ -47,11 +48,11 @@ pub(crate) fn lines(lines: &str) -> Result<(), Failure> {
     bytes(format!("{}\n", escape_lines(lines)).as_bytes())
 }
 
-/// Writes problems to standard output, each on a line that begins with `!`.
-pub(crate) fn warnings(warnings: &[String]) -> Result<(), Failure> {
+/// Writes warnings to standard output, one per line.
+pub(crate) fn warnings(warnings: &[Warning]) -> Result<(), Failure> {
     warnings
         .iter()
-        .try_for_each(|warning| line(&format!("! {warning}")))
+        .try_for_each(|warning| line(&warning.to_string()))
 }
 
 /// Writes a value to standard output: unchanged, unless a terminal shows it.

@@ -71,13 +71,20 @@ export interface RegionLink {
   unreachable_s?: number | null;
 }
 
+export interface Warning {
+  code: string;
+  severity: "info" | "warning" | "critical";
+  nodes: string[];
+  message: string;
+}
+
 export interface Overview {
   cluster: string;
   layout_version: number;
   answered_by: string;
   nodes: NodeOverview[];
-  warnings: string[];
-  notes: string[];
+  warnings: Warning[];
+  notes: Warning[];
   regions: { name: string; nodes: number; state: string; unreachable_s?: number | null }[];
   links: RegionLink[];
   /** Which requests fail now. Null if the node has not returned its layouts. */
@@ -111,7 +118,7 @@ export interface NodeProgress {
   bootstrapped: boolean;
   handed_over: boolean;
   /** Why the node holds up the change, as words that follow its name. */
-  stall?: string | null;
+  stall?: Warning | null;
 }
 
 export interface Progress {

@@ -132,13 +132,13 @@ function Staged() {
 /** The first reasons why the change waits. Nodes that do not answer come first. */
 function Stalls({ nodes }: { nodes: NodeProgress[] }) {
   const answers = ([node]: NodeProgress[]) => Number(node?.bootstrap_partitions != null);
-  const stalled = joined(nodes, (node) => node.stall).filter((group) => group.nodes[0].stall);
+  const stalled = joined(nodes, (node) => node.stall?.code).filter((group) => group.nodes[0].stall);
   stalled.sort((one, other) => answers(one.nodes) - answers(other.nodes));
   return (
     <>
       {stalled.slice(0, 3).map(({ name, nodes: [node] }) => (
         <p key={name}>
-          <mark>{`The change waits for ${name}, which ${node.stall}.`}</mark>
+          <mark>{`Waiting for ${name}: ${node.stall?.message}`}</mark>
         </p>
       ))}
     </>

@@ -14,8 +14,7 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
   const machines = byMachine(overview.nodes);
   const isGrouped = machines.length < overview.nodes.length;
   const [unit, heading] = isGrouped ? ["machine", "Machines"] : ["node", "Nodes"];
-  // A warning about a node begins with its name.
-  const named = new Set(overview.warnings.map((text) => text.split(/[ ']/)[0]));
+  const named = new Set(overview.warnings.flatMap((warning) => warning.nodes));
   const severity = ({ nodes }: Machine<NodeOverview>) =>
     nodes.some((node) => node.state !== "up") ? 2 : Number(nodes.some((node) => named.has(node.name)));
   if (isGrouped) machines.sort((one, other) => severity(other) - severity(one));
@@ -84,11 +83,11 @@ function Warnings({ overview }: { overview: Overview }) {
   if (all.length === 0) return null;
   return (
     <section class="card" aria-labelledby="warnings">
-      <h2 id="warnings">{overview.warnings.length ? "What to do" : "Notes"}</h2>
+      <h2 id="warnings">{overview.warnings.length ? "Warnings" : "Notes"}</h2>
       <ul class="warnings">
-        {all.map((text) => (
-          <li key={text}>
-            <Sentence text={text} />
+        {all.map(({ code, severity, message }) => (
+          <li key={message}>
+            <strong class={`is-${severity}`}>{severity}</strong> <code>{code}</code> <Sentence text={message} />
           </li>
         ))}
       </ul>

@@ -117,8 +117,9 @@ test("96 nodes are six machines, and those with problems come first", async () =
   });
   const local = Array.from({ length: 256 }, (_, at) => [0, 16, 48].map((step) => `${(at * 17 + step) % 96}`));
   const joins = ({ name, id }) => [name, `joins as node ${id} in region local, zone db6, weight 1, on machine db6`];
+  const warning = (code, node, message) => ({ code, severity: "warning", nodes: [node], message });
   const answers = {
-    cluster: { ...real, nodes, warnings: ["node-81's disk is nearly full. This applies to db6 (16 nodes)."] },
+    cluster: { ...real, nodes, warnings: [warning("disk_space_low", "node-81", "Low disk space.")] },
     "cluster/layout": { version: 1, partitions: 256, replicas: 3, nodes, replica_lists: { local } },
     "cluster/plan": {
       ...(await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json()),
@@ -133,7 +134,7 @@ test("96 nodes are six machines, and those with problems come first", async () =
         part: "stays",
         bootstrap_partitions: 8,
         bootstrap_partitions_done: 3,
-        stall: node.state === "down" ? "does not answer" : null,
+        stall: node.state === "down" ? warning("node_down", node.name, "No response.") : null,
       })),
     },
   };
@@ -147,9 +148,9 @@ test("96 nodes are six machines, and those with problems come first", async () =
   await page.getByRole("row", { name: "db3 150" }).waitFor();
   await page.getByRole("link", { name: "Changes" }).click();
   await page.getByText("db1 stays: 48 of 128 partitions").waitFor();
-  assert.deepEqual(await page.getByText("The change waits for").allTextContents(), [
-    "The change waits for node-40, which does not answer.",
-    "The change waits for db5, which does not answer.",
+  assert.deepEqual(await page.getByText("Waiting for").allTextContents(), [
+    "Waiting for node-40: No response.",
+    "Waiting for db5: No response.",
   ]);
   await page.getByRole("row", { name: "db1 144 128" }).waitFor();
   assert.deepEqual(await page.locator("#staged + ul li").allTextContents(), [

@@ -7,6 +7,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec, ReplicaSet, ReplicaSetId};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::Machines;
+use crate::warning::{Warning, WarningCode};
 
 /// A region that has left a replica set.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -149,7 +150,7 @@ fn may_have_had_copies(set: &ReplicaSet, region: &str, history: &[PastLayout]) -
 }
 
 /// A note for `quorate status` about each region whose nodes erase a replica set.
-pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<String> {
+pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     let erasing = status.nodes.iter().filter(|told| {
         let mut stages = told.sets.iter().filter_map(|one| one.erasure);
         stages.any(|stage| stage != ErasureStage::Serving)
@@ -157,9 +158,12 @@ pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<String> {
     let erasing = erasing.filter_map(|told| layout.node(NodeId(told.id)));
     let regions: BTreeSet<&String> = erasing.map(|node| &node.region).collect();
     let note = |region: &String| {
-        format!(
-            "Region {region} erases a replica set that it has left: `quorate cluster progress` \
-             shows the stages."
+        Warning::new(
+            WarningCode::RegionCleanup,
+            format!(
+                "Region {region} is purging a replica set that it no longer replicates. Run \
+                     `quorate cluster progress` for details."
+            ),
         )
     };
     regions.into_iter().map(note).collect()

@@ -7,6 +7,8 @@ use quorate_ring::{
     Alteration, ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, ReplicaSet, Replication,
 };
 
+use crate::warning::{Warning, WarningCode};
+
 /// Nodes in these regions, with ids from 1.
 pub(crate) fn nodes(regions: &[&str]) -> Vec<NodeSpec> {
     let node = |(id, region): (u64, &&str)| NodeSpec {
@@ -80,5 +82,23 @@ pub(crate) fn status(layout: &Layout) -> ClusterStatus {
         node: "node-1".to_owned(),
         nodes: layout.nodes().iter().map(told).collect(),
         ..ClusterStatus::default()
+    }
+}
+
+/// Asserts that there is exactly one warning, with this code, these nodes and these facts.
+#[track_caller]
+pub(crate) fn assert_warning(
+    warnings: &[Warning],
+    code: WarningCode,
+    nodes: &[&str],
+    facts: &[&str],
+) {
+    let [warning] = warnings else {
+        panic!("expected one warning: {warnings:?}");
+    };
+    assert_eq!(warning.code, code, "{warning}");
+    assert_eq!(warning.nodes, nodes, "{warning}");
+    for fact in facts {
+        assert!(warning.message.contains(fact), "no {fact:?} in {warning}");
     }
 }

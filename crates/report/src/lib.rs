@@ -3,7 +3,7 @@
 //!
 //! Each report is a function of what the nodes send: their status and their layouts.
 //!
-//! - [`Overview`] has the state of all nodes and regions, with health warnings. Its
+//! - [`Overview`] has the state of all nodes and regions, with health [`Warning`]s. Its
 //!   [`Availability`] says which requests fail now.
 //! - [`LayoutPlan`] says how much data the [staged changes](StagedChange) would move.
 //! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it. It also has
@@ -23,6 +23,7 @@ mod progress;
 mod regions;
 mod staged;
 mod stalls;
+mod warning;
 
 pub use alteration::{STAGED_SET_PREFIX, StagedAlteration};
 pub use availability::{Availability, Outage};
@@ -35,3 +36,4 @@ pub use overview::Overview;
 pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use regions::{RegionOverview, RegionState};
 pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
+pub use warning::{Severity, Warning, WarningCode};

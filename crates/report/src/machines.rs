@@ -1,4 +1,4 @@
-//! Alert grouping: shortens texts about nodes that share a machine.
+//! Groups nodes by machine, so that reports stay short in a large cluster.
 
 use std::collections::BTreeMap;
 
@@ -42,13 +42,6 @@ impl Machines {
         self.by_node.get(node).map_or(node, String::as_str)
     }
 
-    /// The node with whose name a text begins.
-    #[must_use]
-    pub fn subject<'a>(&self, text: &'a str) -> Option<&'a str> {
-        let name = text.split([' ', '\'']).next();
-        name.filter(|name| self.by_node.contains_key(*name))
-    }
-
     /// Replaces all nodes of a machine by one name, such as `db1 (16 nodes)`.
     #[must_use]
     pub fn names(&self, nodes: &[&str]) -> Vec<String> {
@@ -62,35 +55,6 @@ impl Machines {
             }
         }
         names
-    }
-
-    /// Joins texts that begin with nodes of one machine, and otherwise differ only in figures. The
-    /// first text stays, and names all of these nodes.
-    #[must_use]
-    pub fn group(&self, texts: &[String]) -> Vec<String> {
-        let groups = group_in_order(texts.iter().enumerate(), |&(at, text)| {
-            let node = self.subject(text).ok_or(at)?;
-            let machine = self.machine(node);
-            let words = text.split([' ', '\'']);
-            let words = words.map(|word| word.trim_end_matches([',', '.', ':']));
-            let words = words.filter(|word| {
-                let is_name = self.by_node.contains_key(*word) || self.sizes.contains_key(*word);
-                *word != node && (is_name || !word.contains(|c: char| c.is_ascii_digit()))
-            });
-            match self.sizes[machine] {
-                1 => Err(at),
-                _ => Ok((machine, words.collect::<Vec<_>>())),
-            }
-        });
-        let join = |group: Vec<(usize, &String)>| {
-            let nodes = group.iter().filter_map(|(_, text)| self.subject(text));
-            let names = self.names(&nodes.collect::<Vec<_>>()).join(", ");
-            match group.len() {
-                1 => group[0].1.clone(),
-                _ => format!("{} This applies to {names}.", group[0].1),
-            }
-        };
-        groups.into_iter().map(join).collect()
     }
 }
 

@@ -11,6 +11,7 @@ use crate::availability::Availability;
 use crate::machines::Machines;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview};
+use crate::warning::{Warning, WarningCode};
 use crate::{erasure, health};
 
 /// The overview of a cluster, from one of its nodes.
@@ -35,10 +36,10 @@ pub struct Overview {
     pub non_members: Vec<NonMember>,
     /// Which requests fail now. Null if the node has not returned its layouts.
     pub availability: Option<Availability>,
-    /// Notes that are not problems, one or more sentences each.
-    pub notes: Vec<String>,
-    /// The problems, each with what to do about it. Empty if there are none.
-    pub warnings: Vec<String>,
+    /// Notices of severity `info`, which do not fail a health check.
+    pub notes: Vec<Warning>,
+    /// Conditions of severity `warning` or `critical`. Empty if the cluster is healthy.
+    pub warnings: Vec<Warning>,
 }
 
 impl Overview {
@@ -171,19 +172,22 @@ fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
 }
 
 /// A note if a node knows a later layout. The overview lacks the nodes that join with it.
-fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<String> {
+fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
     let latest = status.nodes.iter().map(|node| node.layout_version).max()?;
     let shown = layout.version();
     (latest > shown).then(|| {
-        format!(
-            "A change to layout version {latest} is in progress. The table has the nodes of \
-             version {shown}, and `quorate cluster progress` also shows those that join."
+        Warning::new(
+            WarningCode::LayoutChangeInProgress,
+            format!(
+                "Layout change to version {latest} in progress; showing the nodes of version \
+                     {shown}. Run `quorate cluster progress` to see joining nodes."
+            ),
         )
     })
 }
 
 /// A note if an update is not over: some nodes know a newer level than that of their cluster.
-fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<String> {
+fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
     let newest = status.nodes.iter().map(|node| node.newest_level).max()?;
     if newest <= layout.level() {
         return None;
@@ -198,47 +202,63 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<String> {
     let left = layout.nodes().iter().filter(|spec| !is_ready(spec.id));
     let left: Vec<&str> = left.map(|spec| spec.name.as_str()).collect();
     Some(if left.is_empty() {
-        format!(
-            "All nodes are ready for level {newest}, and the cluster has level {}. `quorate \
-             cluster upgrade` turns on what is new. Until then, the version before can be \
-             installed again.",
-            layout.level()
+        Warning::new(
+            WarningCode::UpgradeReady,
+            format!(
+                "Upgrade ready: all nodes support feature level {newest}, and the cluster is at \
+                 level {}. Run `quorate cluster upgrade` to enable it; this rules out a downgrade.",
+                layout.level()
+            ),
         )
     } else {
-        format!(
-            "An update is in progress: {} of {} nodes are ready for level {newest}, all except {}.",
-            layout.nodes().len() - left.len(),
-            layout.nodes().len(),
-            Machines::of(layout.nodes()).names(&left).join(", ")
+        Warning::new(
+            WarningCode::UpgradeInProgress,
+            format!(
+                "Rolling upgrade in progress: {} of {} nodes support feature level {newest}. \
+                 Remaining: {}.",
+                layout.nodes().len() - left.len(),
+                layout.nodes().len(),
+                Machines::of(layout.nodes()).names(&left).join(", ")
+            ),
         )
+        .with_nodes(&left)
     })
 }
 
 /// Notes about running nodes that are in no layout. Their machines are unknown, so they are grouped
 /// by host.
-fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<String> {
+fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     let others = status.non_members.iter().filter(|node| !node.is_copy);
-    let notes: Vec<String> = others.clone().map(note).collect();
+    let notes: Vec<Warning> = others.clone().map(note).collect();
     let hosts = others.filter_map(|node| Some((&*node.name, node.quic.rsplit_once(':')?.0)));
     if Machines::of(layout.nodes()).are_shared() {
-        Machines::new(hosts).group(&notes)
+        Warning::group_by_machine(&notes, &Machines::new(hosts))
     } else {
         notes
     }
 }
 
-fn note(non_member: &NonMember) -> String {
+fn note(non_member: &NonMember) -> Warning {
     let NonMember { name, quic, .. } = non_member;
     if non_member.has_left {
-        format!(
-            "{name} at {quic} has left the cluster: stop it once it has delivered its hints, which \
-             revokes it and ends this note. If it cannot, use `quorate access revoke`."
+        Warning::for_node(
+            WarningCode::NodeRemoved,
+            name,
+            format!(
+                "{name} has left the cluster but is still running at {quic}. Stop it after \
+                     hinted handoff completes, which revokes it, or run `quorate access revoke` if \
+                     handoff is stuck."
+            ),
         )
     } else {
-        format!(
-            "{name} runs at {quic} and is not in a layout yet. `quorate cluster plan` shows \
-             whether it is staged to join. If not, run `quorate cluster join` with the JSON file \
-             that `quorate admit` wrote."
+        Warning::for_node(
+            WarningCode::NodeNotJoined,
+            name,
+            format!(
+                "{name} is running at {quic} but has not joined the cluster. Unless `quorate \
+                     cluster plan` lists it, run `quorate cluster join` with the JSON file from \
+                     `quorate admit`."
+            ),
         )
     }
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::erasure::Erasure;
 use crate::machines::Machines;
 use crate::stalls::stall_of;
+use crate::warning::Warning;
 
 /// A description names at most this many nodes.
 const NAMED_MAX: usize = 3;
@@ -116,8 +117,8 @@ pub struct NodeProgress {
     /// Whether it has handed over the partitions that it loses. It does so after all nodes have
     /// finished bootstrap.
     pub handed_over: bool,
-    /// Why it holds up the change, as words that follow its name. Absent if it has no known fault.
-    pub stall: Option<String>,
+    /// Why it blocks the change. Absent if it has no known fault.
+    pub stall: Option<Warning>,
 }
 
 impl LayoutProgress {
@@ -194,7 +195,7 @@ impl LayoutProgress {
     /// A line for each of the [`erasures`](LayoutProgress::erasures).
     #[must_use]
     pub fn describe_erasures(&self) -> Vec<String> {
-        let machines = Machines::new(self.nodes.iter().map(|n| (&*n.name, &*n.machine)));
+        let machines = self.machines();
         let erasures = self.erasures.iter();
         erasures.map(|one| one.describe(&machines)).collect()
     }
@@ -227,18 +228,28 @@ impl LayoutProgress {
             .nodes
             .iter()
             .filter(|n| n.part != LayoutPart::Dead && is_unfinished(n));
-        let names = first_few(nodes.map(|n| n.name.clone()).collect(), ", ")?;
+        let names = first_few(nodes.map(|n| n.name.clone()).collect())?;
         Some(format!("Not finished with {work} partitions: {names}."))
     }
 
-    /// The progress in a few words, with the nodes that hold it up.
+    /// The stalls of all nodes, grouped by machine. Unresponsive nodes come first, because they can
+    /// cause the stalls of others.
     #[must_use]
-    pub fn describe(&self) -> String {
-        // Nodes that do not answer come first, because they can cause the faults of others.
+    pub fn stalls(&self) -> Vec<Warning> {
         let mut nodes = Vec::from_iter(&self.nodes);
         nodes.sort_by_key(|n| n.bootstrap_partitions.is_some());
-        let stall = |n: &NodeProgress| Some(format!("{}, which {}", n.name, n.stall.as_ref()?));
-        let waits = first_few(nodes.into_iter().filter_map(stall).collect(), "; for ");
+        let stalls = Vec::from_iter(nodes.iter().filter_map(|n| n.stall.clone()));
+        Warning::group_by_machine(&stalls, &self.machines())
+    }
+
+    fn machines(&self) -> Machines {
+        Machines::new(self.nodes.iter().map(|n| (&*n.name, &*n.machine)))
+    }
+
+    /// A one-line summary, which names the nodes that block the change.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let waits = first_few(self.stalls().into_iter().flat_map(|s| s.nodes).collect());
         let waits = waits.map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
         match self.stage {
             LayoutStage::Bootstrapping => {
@@ -281,12 +292,12 @@ impl LayoutProgress {
 }
 
 /// Joins the first items, and counts the others. `None` if there are no items.
-fn first_few(mut items: Vec<String>, separator: &str) -> Option<String> {
+fn first_few(mut items: Vec<String>) -> Option<String> {
     if items.len() > NAMED_MAX {
         let others = items.split_off(NAMED_MAX);
         items.push(format!("{} more", others.len()));
     }
-    (!items.is_empty()).then(|| items.join(separator))
+    (!items.is_empty()).then(|| items.join(", "))
 }
 
 /// How many seconds ago the answering node learned of the latest layout, by its own clock.

@@ -7,6 +7,7 @@ use quorate_protocol::{Backlog, ClusterStatus, RegionLink, span_text};
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::{NodeOverview, NodeState};
+use crate::warning::{Warning, WarningCode};
 
 /// The state of a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -109,13 +110,13 @@ pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool
     links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
 }
 
-/// The problems that affect whole regions, one sentence each.
+/// The warnings about whole regions and the links between them.
 pub(crate) fn warnings(
     regions: &[RegionOverview],
     links: &[RegionLink],
     asked: &str,
     here: &str,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let away = |name: &str| {
         let mut regions = regions.iter().filter(|region| region.name == name);
         regions.any(|region| region.state == RegionState::Unreachable)
@@ -126,48 +127,61 @@ pub(crate) fn warnings(
     });
     let unreachable = unreachable.map(|region| {
         let whose = match region.nodes {
-            1 => "its node does not answer".to_owned(),
-            nodes => format!("none of its {nodes} nodes answers"),
+            1 => "its node does not respond".to_owned(),
+            nodes => format!("none of its {nodes} nodes respond"),
         };
+        let nodes = Vec::from_iter(region.not_up.iter().map(String::as_str));
         let how = match region.unreachable_s {
             Some(seconds) => format!("has been unreachable for {}", span_text(seconds)),
             None => "is unreachable".to_owned(),
         };
-        format!(
-            "Region {} {how}: {whose} {asked}. Look at the network between the regions, and see \
-             whether the nodes run.",
-            region.name
+        Warning::new(
+            WarningCode::RegionUnreachable,
+            format!(
+                "Region {} {how}: {whose} to {asked}. Check its nodes and the inter-region \
+                 network.",
+                region.name
+            ),
         )
+        .with_nodes(&nodes)
     });
     // A region that is unreachable from here is already reported above.
     let between = links.iter().filter_map(|link| {
         let is_known = away(&link.from) || away(&link.to);
         let is_told = link.from > link.to && is_cut(links, &link.to, &link.from);
         let seconds = link.unreachable_s.filter(|_| !is_known && !is_told)?;
-        Some(format!(
-            "Region {} has not reached region {} for {}, but other regions have: look at the \
-             network between the two.",
-            link.from,
-            link.to,
-            span_text(seconds)
+        Some(Warning::new(
+            WarningCode::RegionLinkDown,
+            format!(
+                "Link from region {} to {} has been down for {}; both regions are running. Check \
+                 the network between them.",
+                link.from,
+                link.to,
+                span_text(seconds)
+            ),
         ))
     });
     let saturated = with_backlog(links, Backlog::Growing).map(|link| {
         let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
-        format!(
-            "The link from region {from} to region {to} cannot keep up: {to} is {lag} behind, and \
-             the backlog does not shrink. Give the link more bandwidth, write less, or limit \
-             buckets to one region."
+        Warning::new(
+            WarningCode::RegionLinkSaturated,
+            format!(
+                "Link from region {from} to {to} is saturated: replication lag is {lag} and \
+                     the backlog is not shrinking. Add bandwidth or reduce cross-region writes."
+            ),
         )
     });
     unreachable.chain(between).chain(saturated).collect()
 }
 
 /// A note for each link that is catching up.
-pub(crate) fn notes(links: &[RegionLink]) -> Vec<String> {
+pub(crate) fn notes(links: &[RegionLink]) -> Vec<Warning> {
     let draining = with_backlog(links, Backlog::Draining).map(|link| {
         let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
-        format!("The link from region {from} to region {to} is catching up: {to} is {lag} behind.")
+        Warning::new(
+            WarningCode::RegionCatchingUp,
+            format!("Replication from region {from} to {to} is catching up: lag is {lag}."),
+        )
     });
     draining.collect()
 }
@@ -181,7 +195,9 @@ mod tests {
     use quorate_protocol::NodeStatus;
     use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
+    use super::WarningCode::*;
     use super::*;
+    use crate::fixtures::assert_warning;
     use crate::overview::Overview;
 
     const REGIONS: [&str; 3] = ["ap", "eu", "us"];
@@ -265,35 +281,31 @@ mod tests {
             (to_us.backlog, to_us.lag_ms) = (Some(Backlog::Growing), 46_000);
             Overview::new(&status, &layout(), 0).warnings
         };
-        let words = "The link from region eu to region us cannot keep up: us is 46s behind";
         for late in [&[][..], &[3], &[3, 6]] {
             let found = warnings(late, &[]);
-            assert!(found.len() == 1 && found[0].starts_with(words), "{found:?}");
+            assert_warning(&found, RegionLinkSaturated, &[], &["eu to us", "46s"]);
         }
         // A node that no other node reaches is still named, and so is one behind another link.
-        assert!(warnings(&[3], &[3])[1].starts_with("node-3 does not answer"));
-        assert!(warnings(&[4], &[])[1].starts_with("node-4 does not answer"));
+        assert_warning(&warnings(&[3], &[3])[1..], NodeDown, &["node-3"], &[]);
+        assert_warning(&warnings(&[4], &[])[1..], NodeDown, &["node-4"], &[]);
     }
 
     #[test]
     fn a_link_that_catches_up_hides_no_silent_node() {
-        let cases: [(&[u64], &str); 2] = [
-            (&[3], "node-3 does not answer"),
-            (&[3, 6], "Region us is unreachable"),
-        ];
-        for (silent, words) in cases {
+        let cases: [(&[u64], WarningCode); 2] = [(&[3], NodeDown), (&[3, 6], RegionUnreachable)];
+        for (silent, code) in cases {
             let mut status = status(silent, &[]);
             let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
             asked.regions[1].backlog = Some(Backlog::Draining);
             let found = Overview::new(&status, &layout(), 0).warnings;
-            assert!(found.iter().any(|c| c.starts_with(words)), "{found:?}");
+            assert!(found.iter().any(|w| w.code == code), "{found:?}");
         }
     }
 
     #[test]
     fn the_reports_of_a_regions_nodes_are_combined() {
         let overview = overview(&[], &[]);
-        assert_eq!(overview.warnings, Vec::<String>::new());
+        assert_eq!(overview.warnings, []);
         let states = overview.regions.iter().map(|region| region.state);
         assert_eq!(states.collect::<Vec<_>>(), [RegionState::Ok; 3]);
         let pairs = overview.links.iter().map(|link| (&*link.from, &*link.to));
@@ -327,11 +339,12 @@ mod tests {
         let ap = &overview.regions[0];
         assert_eq!(ap.state, RegionState::Unreachable);
         assert_eq!((ap.nodes, ap.unreachable_s), (2, Some(65)));
-        let [warning] = &overview.warnings[..] else {
-            panic!("{:?}", overview.warnings);
-        };
-        let words = "Region ap has been unreachable for 1m5s: none of its 2 nodes answers node-2.";
-        assert!(warning.starts_with(words), "{warning}");
+        assert_warning(
+            &overview.warnings,
+            RegionUnreachable,
+            &["node-1", "node-4"],
+            &["Region ap", "1m5s"],
+        );
     }
 
     #[test]
@@ -341,20 +354,18 @@ mod tests {
         assert_eq!(ap.state, RegionState::Degraded);
         assert_eq!(ap.not_up, ["node-4"]);
         assert_eq!(ap.unreachable_s, None);
-        let [warning] = &overview.warnings[..] else {
-            panic!("{:?}", overview.warnings);
-        };
-        assert!(warning.starts_with("node-4 does not answer"), "{warning}");
+        assert_warning(&overview.warnings, NodeDown, &["node-4"], &[]);
     }
 
     /// The answering node reaches both regions, but these do not reach each other.
     #[test]
     fn two_regions_that_cannot_reach_each_other_are_one_warning() {
         let overview = overview(&[], &[("ap", "us"), ("us", "ap")]);
-        let [warning] = &overview.warnings[..] else {
-            panic!("{:?}", overview.warnings);
-        };
-        let words = "Region ap has not reached region us for 1m4s";
-        assert!(warning.starts_with(words), "{warning}");
+        assert_warning(
+            &overview.warnings,
+            RegionLinkDown,
+            &[],
+            &["ap to us", "1m4s"],
+        );
     }
 }

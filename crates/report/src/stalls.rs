@@ -5,11 +5,21 @@ use quorate_protocol::{
 };
 use quorate_ring::{Layout, NodeId, Partition, ReplicaSet};
 
-/// Why a node holds up the layout change, as words that follow its name.
-pub(crate) fn stall_of(id: NodeId, known: &KnownLayouts, status: &ClusterStatus) -> Option<String> {
+use crate::warning::{Warning, WarningCode};
+
+/// Why a node blocks the layout change. `None` if it has no known fault.
+pub(crate) fn stall_of(
+    id: NodeId,
+    known: &KnownLayouts,
+    status: &ClusterStatus,
+) -> Option<Warning> {
     let live = &known.live;
     let told = status.nodes.iter().find(|told| told.id == id.0);
-    let not_ready = |told: &NodeStatus| Some(format!("is not ready: {}", told.not_ready.as_ref()?));
+    let name = &live.node(id)?.name;
+    let not_ready = |told: &NodeStatus| {
+        let condition = format!("is not ready: {}", told.not_ready.as_ref()?);
+        Some(stall(WarningCode::NodeNotReady, name, &condition))
+    };
     if live.changes.is_empty() {
         return told
             .filter(|told| told.maintenance.to_drop > 0)
@@ -19,14 +29,14 @@ pub(crate) fn stall_of(id: NodeId, known: &KnownLayouts, status: &ClusterStatus)
         return None;
     }
     let Some(told) = told else {
-        let name = &live.node(id)?.name;
         let failure = status
             .nodes
             .iter()
             .find_map(|other| other.failed_neighbours.get(name));
-        return Some(failure.map_or("does not answer".to_owned(), |why| {
-            format!("cannot run: {why}")
-        }));
+        return Some(match failure {
+            Some(why) => stall(WarningCode::NodeFailed, name, &format!("has failed: {why}")),
+            None => stall(WarningCode::NodeDown, name, "is not responding"),
+        });
     };
     // All nodes soon know such buckets, so only the first one reports them.
     let mut members = status
@@ -36,7 +46,8 @@ pub(crate) fn stall_of(id: NodeId, known: &KnownLayouts, status: &ClusterStatus)
     let first = members.find(|by| !by.leaving_buckets.is_empty());
     let buckets = &told.leaving_buckets;
     if !buckets.is_empty() && first.is_some_and(|first| first.id == told.id) {
-        return Some(format!("has found that {}", last_region_text(buckets)));
+        let condition = format!("reports that {}", last_region_text(buckets));
+        return Some(stall(WarningCode::LastRegionLeaving, name, &condition));
     }
     // A node that does not answer is named itself.
     let answers = |name: &&String| {
@@ -44,34 +55,55 @@ pub(crate) fn stall_of(id: NodeId, known: &KnownLayouts, status: &ClusterStatus)
         others.any(|other| other.name == **name && !live.is_dead(NodeId(other.id)))
     };
     if let Some(other) = told.unreachable.iter().find(answers) {
-        return Some(format!("cannot reach {other}"));
+        let condition = format!("cannot reach {other}. Check the network between them");
+        return Some(stall(WarningCode::PeerUnreachable, name, &condition));
     }
     not_ready(told).or_else(|| stall_of_ready(told, known))
 }
 
-fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<String> {
+fn stall_of_ready(told: &NodeStatus, known: &KnownLayouts) -> Option<Warning> {
     let work = &told.maintenance;
     let is_fenced = told.layout_version >= known.live.newest().version();
     let mut unhealthy = told.unhealthy.iter();
-    Some(
-        if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == told.id) {
-            format!("is unhealthy, because {symptom}")
-        } else if !is_fenced && work.to_drop > 0 {
-            "is still deleting the partitions that an earlier change took from it".to_owned()
-        } else if !is_fenced {
-            "has not stored the new layout yet".to_owned()
-        } else if lacks_room(told, known) {
-            "has no disk space for the data that it lacks (make room, or let it leave)".to_owned()
-        } else if work.corrupt_keys > 0 {
-            "has corrupt records that are not repaired yet".to_owned()
-        } else if work.recovering > 0 {
-            "is recovering lost data from other replicas".to_owned()
-        } else if work.missing_value_checks_active > 0 {
-            "is asking other replicas whether missing values were deleted".to_owned()
-        } else {
-            return None;
-        },
-    )
+    if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == told.id) {
+        let condition = format!("is unhealthy: {symptom}");
+        return Some(stall(WarningCode::NodeUnhealthy, &told.name, &condition));
+    }
+    let (code, condition) = if !is_fenced && work.to_drop > 0 {
+        (
+            WarningCode::CleanupPending,
+            "is still deleting partitions after an earlier layout change",
+        )
+    } else if !is_fenced {
+        (
+            WarningCode::LayoutOutdated,
+            "has not stored the new layout yet",
+        )
+    } else if lacks_room(told, known) {
+        (
+            WarningCode::DiskFull,
+            "has no disk space for incoming data. Free disk space or remove the node",
+        )
+    } else if work.corrupt_keys > 0 {
+        (
+            WarningCode::CorruptRecords,
+            "has corrupt records awaiting repair",
+        )
+    } else if work.recovering > 0 {
+        (WarningCode::NodeRecovering, "is recovering lost data")
+    } else if work.missing_value_checks_active > 0 {
+        (
+            WarningCode::RepairPending,
+            "is checking whether missing values were deleted or lost",
+        )
+    } else {
+        return None;
+    };
+    Some(stall(code, &told.name, condition))
+}
+
+fn stall(code: WarningCode, node: &str, condition: &str) -> Warning {
+    Warning::for_node(code, node, format!("{node} {condition}.")).with_cause(condition)
 }
 
 /// Whether a node refuses data that the change may still have to give it.

@@ -151,10 +151,10 @@ fn a_greedy_credential_is_shed_early_and_named_in_the_status() {
         let is_named = wait_until(BOUND, || {
             status = cluster.cli(&["status", "--check"]);
             let text = status.text();
-            text.contains("node-1 is overloaded") && text.contains("credential 'greedy'")
+            text.contains("[node_overloaded]: node-1") && text.contains("'greedy'")
         });
         assert!(is_named, "{}{}", status.text(), status.stderr);
-        assert!(!status.expect(1).text().contains("All is well"));
+        assert!(!status.expect(1).text().contains("Cluster is healthy"));
 
         let is_shed_early = || is_shed_before_its_body(&cluster, &greedy);
         assert!(wait_until(BOUND, is_shed_early));

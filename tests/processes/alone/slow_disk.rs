@@ -66,7 +66,10 @@ fn a_node_with_a_slow_disk_refuses_writes_and_is_named() {
         let named = warnings(&cluster);
         stop.store(true, Ordering::Relaxed);
         assert!(refused, "{:?}", cluster.metric(3, refusals));
-        assert!(named.contains("node-3's disk is slow"), "{named}");
+        assert!(
+            named.contains("disk_slow") && named.contains(r#"["node-3"]"#),
+            "{named}"
+        );
         load.join().expect("every put is stored")
     });
     let grown = memory(&cluster).expect("it runs") - before;

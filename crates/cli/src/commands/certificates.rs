@@ -7,6 +7,7 @@ use clap::Subcommand;
 use quorate_access::{AccessTable, OPERATOR};
 use quorate_client::Pem;
 use quorate_protocol::{CertificateTimes, Revocations};
+use quorate_report::{Warning, WarningCode};
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_server::Membership;
 use quorate_trust::{Authority, Certificate, CertificateClient, Files, Identity};
@@ -182,14 +183,17 @@ fn files_in(dir: &Path) -> Result<Files, Failure> {
 }
 
 /// A warning if this command's own certificate is due for renewal.
-pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<String> {
+pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
     let own = cluster.load().ok()?.credentials().ok()?;
     own.validity().is_due().then(|| {
-        format!(
-            "The certificate of {} expires at {}. Renew it with `quorate certificates renew \
-             --offline` on the machine that has the CA's key.",
-            own.name().identity,
-            quorate_trust::times(own.validity()).until_text()
+        Warning::new(
+            WarningCode::ClientCertificateExpiring,
+            format!(
+                "Client certificate expiring: {} is valid until {}. Run `quorate certificates \
+                 renew --offline` on the machine with the CA key.",
+                own.name().identity,
+                quorate_trust::times(own.validity()).until_text()
+            ),
         )
     })
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_protocol::{NonMember, RegionLink, Work, WorkProgress, span_text};
 use quorate_report::{
     Machines, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
-    group_in_order,
+    Warning, WarningCode, group_in_order,
 };
 use quorate_server::host_of;
 
@@ -15,13 +15,13 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Show the state of the nodes, and any problems
+/// Show node states and health warnings
 ///
-/// One node is asked, and it asks all others. Choose that node with --endpoint. Problems are
-/// described below the table. The exit code is 0 if a node has answered, even if there are
-/// problems. With --check it is 1 if there are any.
+/// One node collects the status of all others; choose it with --endpoint. Warnings are printed as
+/// `severity[code]: message`, and docs/reference/warnings.md lists the codes. The exit code is 0 if
+/// a node responds. With --check, it is 1 if there is a warning above severity `info`.
 ///
-/// The first problems say which reads and writes fail now with the default quorums of their
+/// The first warnings say which reads and writes fail now with the default quorums of their
 /// buckets, and whether layout changes fail. Only replicas that may serve or vote count.
 ///
 /// KEYS is the number of keys that have a value on the node. Each replica of a key counts on its
@@ -31,7 +31,7 @@ use crate::runtime;
 ///
 /// Below the table, a line shows the progress of each kind of long background work.
 ///
-/// If machines have several nodes, the problems come first. The nodes of a machine that have the
+/// If machines have several nodes, the warnings come first. The nodes of a machine that have the
 /// same state are one line, with their sums, the shortest uptime and the oldest repair.
 ///
 /// A region of which no node answers is one line. If there are several regions, a second table has
@@ -39,7 +39,7 @@ use crate::runtime;
 /// is the replication lag: how much older the data in TO is than that in FROM.
 #[derive(clap::Args)]
 pub(crate) struct Status {
-    /// Exit with 1 if there are any problems
+    /// Exit with 1 if there is a warning above severity `info`
     #[arg(long)]
     check: bool,
 
@@ -62,8 +62,9 @@ impl Status {
             if overview.availability.is_none() {
                 match client.layouts().await {
                     Ok(known) => overview.check_availability(&status, &known),
-                    Err(error) => overview.warnings.push(format!(
-                        "Availability is unknown, because the layouts could not be read: {error}."
+                    Err(error) => overview.warnings.push(Warning::new(
+                        WarningCode::AvailabilityUnknown,
+                        format!("Availability unknown: cannot read the layouts: {error}."),
                     )),
                 }
             }
@@ -122,11 +123,9 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
     for line in background_work(&overview.nodes) {
         output::line(&line)?;
     }
-    for note in &overview.notes {
-        output::line(note)?;
-    }
+    output::warnings(&overview.notes)?;
     if overview.warnings.is_empty() {
-        return output::line("All is well.");
+        return output::line("Cluster is healthy.");
     }
     if !is_grouped {
         output::warnings(&overview.warnings)?;
@@ -194,8 +193,8 @@ impl Columns {
         let machines = machines(overview);
         let mut members = group_in_order(overview.nodes.iter().filter(is_here), |n| &n.machine);
         if machines.are_shared() {
-            let named = overview.warnings.iter().filter_map(|c| machines.subject(c));
-            let named: BTreeSet<&str> = named.collect();
+            let named = overview.warnings.iter().flat_map(|w| &w.nodes);
+            let named: BTreeSet<&str> = named.map(String::as_str).collect();
             let health = |n: &&NodeOverview| (n.state == NodeState::Up, !named.contains(&*n.name));
             members
                 .iter_mut()
@@ -468,19 +467,17 @@ mod tests {
             warnings, notes, ..
         } = overview();
         let expected = [
-            ("node-40 does not answer", "is reachable."),
-            ("Machine db5 (16 nodes) does not answer", "is reachable."),
-            ("node-17 cannot reach db4 (16 nodes),", "node-17, node-18."),
-            ("node-19 cannot reach node-1,", "between them."),
-            ("node-20 cannot reach node-2,", "between them."),
-            ("node-81's disk is nearly full", "db6 (16 nodes)."),
-            ("node-97 runs at", "10.0.0.7 (16 nodes)."),
+            (WarningCode::NodeDown, "node-40", 1),
+            (WarningCode::MachineDown, "node-65", 16),
+            (WarningCode::PeerUnreachable, "node-17", 2),
+            (WarningCode::PeerUnreachable, "node-19", 1),
+            (WarningCode::PeerUnreachable, "node-20", 1),
+            (WarningCode::DiskSpaceLow, "node-81", 16),
+            (WarningCode::NodeNotJoined, "node-97", 16),
         ];
-        let lines = [warnings, notes].concat();
-        assert_eq!(lines.len(), expected.len(), "{lines:#?}");
-        for (line, (start, end)) in lines.iter().zip(expected) {
-            assert!(line.starts_with(start) && line.ends_with(end), "{line}");
-        }
+        let all = [warnings, notes].concat();
+        let found = all.iter().map(|w| (w.code, &*w.nodes[0], w.nodes.len()));
+        assert_eq!(Vec::from_iter(found), expected);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{Answer, BucketKind, Lifetime, Refusal, Request};
 use quorate_report::Overview;
+use quorate_report::WarningCode::{ClockFault, ClockSkew, RegionClockConflict};
 
 use crate::harness::*;
 
@@ -210,11 +211,11 @@ fn the_status_names_both_regions_whose_clocks_disagree() {
     set_ahead(&mut c, 3..6, HOUR_MS);
     let status = c.call_and_wait(0, Request::Status).status();
     let mut warnings = Overview::new(&status, &c.layout, c.now_ms() / 1_000).warnings;
-    warnings.retain(|warning| warning.contains("clock"));
+    warnings.retain(|warning| matches!(warning.code, ClockSkew | ClockFault | RegionClockConflict));
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert_says(&warnings[0], "The clocks in region us are 1h");
-    assert_says(&warnings[0], "ahead of those in region eu");
-    assert_says(&warnings[0], "neither side has a majority");
+    assert_eq!(warnings[0].code, RegionClockConflict);
+    assert_says(&warnings[0].message, "region us is 1h");
+    assert_says(&warnings[0].message, "ahead of region eu");
 }
 
 /// Each of the other nodes is stopped after its clock has gone wrong.

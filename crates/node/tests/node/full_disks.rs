@@ -7,7 +7,7 @@ use quorate_node::{HostStats, Input};
 use quorate_protocol::{
     Answer, CLUSTER_BUCKET, ClusterStatus, NodeStatus, QuorumCause, Refusal, Repair, Request,
 };
-use quorate_report::LayoutProgress;
+use quorate_report::{LayoutProgress, WarningCode};
 
 use crate::harness::*;
 
@@ -125,12 +125,15 @@ fn progress_with(c: &mut Cluster, at: usize, status: &ClusterStatus) -> LayoutPr
 
 /// Checks that the progress blames this node for this reason.
 #[track_caller]
-fn assert_waits_for(c: &mut Cluster, node: usize, reason: &str) {
-    let name = node_spec(node, "").name;
-    assert_says(
-        &progress(c, 0).describe(),
-        &format!("waiting for {name}, which {reason}"),
-    );
+fn assert_waits_for(c: &mut Cluster, node: usize, code: WarningCode) {
+    assert_stall(&progress(c, 0), node, code);
+}
+
+#[track_caller]
+fn assert_stall(progress: &LayoutProgress, node: usize, code: WarningCode) {
+    let (name, stalls) = (node_spec(node, "").name, progress.stalls());
+    let stall = stalls.iter().find(|stall| stall.nodes.contains(&name));
+    assert_eq!(stall.map(|stall| stall.code), Some(code), "{stalls:?}");
 }
 
 #[test]
@@ -187,7 +190,7 @@ fn a_node_that_lacks_more_than_its_reserve_takes_is_named_and_can_leave() {
     change_to(&mut c, 2, &[0, 1, 2, 3]);
     assert_eq!(count_on(&c, 2, &keys), 1);
     fill(&mut c, 2, 0);
-    assert_waits_for(&mut c, 2, "has no disk space");
+    assert_waits_for(&mut c, 2, WarningCode::DiskFull);
     let nodes = progress(&mut c, 0).nodes;
     assert_eq!(
         Vec::from_iter(nodes.iter().map(|n| n.bootstrapped)),
@@ -203,7 +206,7 @@ fn new_partitions_and_writes_of_clients_do_not_use_the_reserve() {
     fill(&mut c, 3, 100_000);
     change_to(&mut c, 2, &[0, 2, 3]);
     assert_eq!(count_on(&c, 3, &keys), 0);
-    assert_waits_for(&mut c, 3, "has no disk space");
+    assert_waits_for(&mut c, 3, WarningCode::DiskFull);
     c.store(0, put("late", "v").with(w(1)));
     assert!(c.live(2, "late").is_empty());
 }
@@ -221,18 +224,18 @@ fn changes_are_staged_while_all_disks_are_nearly_full() {
 
 #[test]
 fn the_progress_names_the_node_and_the_reason_of_a_stall() {
-    let stalls = |reason: &str, fault: fn(&mut Cluster)| {
+    let stalls = |code: WarningCode, fault: fn(&mut Cluster)| {
         let mut c = Cluster::with_room(3, 1, calm());
         c.store(0, put(KEY, "v").with(w(3)));
         fault(&mut c);
         change_to(&mut c, 2, &[0, 1, 3]);
-        assert_waits_for(&mut c, 2, reason);
+        assert_waits_for(&mut c, 2, code);
     };
-    stalls("does not answer", |c| c.disconnect(2));
-    stalls("is not ready: the disk failed: broken", |c| {
+    stalls(WarningCode::NodeDown, |c| c.disconnect(2));
+    stalls(WarningCode::NodeNotReady, |c| {
         c.input(2, Input::DiskFailed("broken".to_owned()));
     });
-    stalls("has corrupt records", |c| {
+    stalls(WarningCode::CorruptRecords, |c| {
         fill(c, 2, 0);
         c.corrupt(2, quorate_storage::Family::Records, KEY);
         c.call_and_wait(2, get(KEY));
@@ -246,13 +249,13 @@ fn the_progress_names_a_broken_link_and_a_recovering_node() {
     c.store(0, put(KEY, "v").with(w(3)));
     c.unlink(1, 3);
     change_to(&mut c, 2, &[0, 1, 3]);
-    assert_waits_for(&mut c, 1, "cannot reach");
+    assert_waits_for(&mut c, 1, WarningCode::PeerUnreachable);
     c.disconnect(2);
     c.replace_disk(2);
     fill(&mut c, 2, 0);
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_says(&progress(&mut c, 0).describe(), "which is recovering");
+    assert_waits_for(&mut c, 2, WarningCode::NodeRecovering);
     // A full node is a source even if its recovery cannot end.
     c.link(1, 3);
     c.run_for(30 * SECOND);
@@ -265,23 +268,25 @@ fn the_progress_explains_the_faults_that_nodes_report() {
     c.disconnect(2);
     change_to(&mut c, 2, &[0, 1, 3]);
     let status = c.call_and_wait(0, Request::Status).status();
-    let mut says = |reason: &str, fault: fn(&mut NodeStatus)| {
+    let mut says = |node: usize, code: WarningCode, fault: fn(&mut NodeStatus)| {
         let mut status = status.clone();
         fault(&mut status.nodes[1]);
-        assert_says(&progress_with(&mut c, 0, &status).describe(), reason);
+        assert_stall(&progress_with(&mut c, 0, &status), node, code);
     };
-    says("n2, which cannot run: no files", |node| {
+    says(2, WarningCode::NodeFailed, |node| {
         node.failed_neighbours
             .insert("n2".into(), "no files".into());
     });
-    says("n1, which is unhealthy, because it is slow", |node| {
+    says(1, WarningCode::NodeUnhealthy, |node| {
         node.unhealthy = vec![(node.id, "it is slow".into())];
     });
-    says("n1, which has not stored", |node| node.layout_version = 1);
-    says("n1, which is still deleting", |node| {
+    says(1, WarningCode::LayoutOutdated, |node| {
+        node.layout_version = 1
+    });
+    says(1, WarningCode::CleanupPending, |node| {
         (node.layout_version, node.maintenance.to_drop) = (1, 1);
     });
-    says("n1, which is asking other replicas", |node| {
+    says(1, WarningCode::RepairPending, |node| {
         node.maintenance.missing_value_checks_active = 1;
     });
 }

@@ -1,6 +1,7 @@
 //! Handovers: replicas that leave in a layout change give the others what only they have.
 
 use quorate_protocol::{Message, ReplicaReply, ReplicaRequest};
+use quorate_report::WarningCode;
 
 use crate::harness::*;
 
@@ -81,7 +82,11 @@ fn a_handover_waits_until_full_replicas_have_stored_it() {
     c.run_for(20 * SECOND);
     assert_eq!(c.live(leaving, KEY), ["v"]);
     let progress = crate::full_disks::progress(&mut c, rest[0]);
-    assert_says(&progress.describe(), "which has no disk space");
+    let stalls = progress.stalls();
+    assert!(
+        stalls.iter().any(|s| s.code == WarningCode::DiskFull),
+        "{stalls:?}"
+    );
     let unfinished = format!("handing over partitions: {}.", node_spec(leaving, "").name);
     assert_says(&progress.describe_unfinished().unwrap(), &unfinished);
     // The reserve is enough.

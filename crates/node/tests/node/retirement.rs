@@ -5,7 +5,7 @@ use quorate_protocol::{
     Answer, ApplyLayout, BucketAction, BucketKind, Lifetime, List, Message, PropertyChanges,
     Quorum, ReplicaRequest, Request,
 };
-use quorate_report::{LayoutProgress, LayoutStage, Overview};
+use quorate_report::{LayoutProgress, LayoutStage, Overview, WarningCode};
 
 use crate::harness::*;
 
@@ -59,7 +59,7 @@ fn assert_finishes(c: &mut Cluster, nodes: &[usize], version: u64) {
 fn warnings(c: &mut Cluster) -> String {
     let status = c.call_and_wait(0, Request::Status).status();
     let overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
-    overview.warnings.join("\n")
+    Vec::from_iter(overview.warnings.iter().map(ToString::to_string)).join("\n")
 }
 
 /// Lets time pass, and checks that the first layout stays, and that operators learn why.
@@ -72,7 +72,14 @@ fn assert_stalls(c: &mut Cluster) {
     let status = c.call_and_wait(0, Request::Status).status();
     let progress = LayoutProgress::new(&known, &status);
     assert_eq!(progress.stage, LayoutStage::Bootstrapping);
-    assert_says(&progress.describe(), "no node in the regions of 'b'");
+    let stalls = progress.stalls();
+    assert!(
+        stalls
+            .iter()
+            .any(|s| s.code == WarningCode::LastRegionLeaving),
+        "{stalls:?}"
+    );
+    assert_says(&warnings(c), "[last_region_leaving]");
     assert_says(&warnings(c), "no node in the regions of 'b'");
 }
 
@@ -208,7 +215,7 @@ fn a_creation_that_spreads_after_the_retirement_is_named() {
     assert_finishes(&mut c, &EU, 2);
     c.reconnect(SPARE);
     c.run_for(20 * SECOND);
-    assert_says(&warnings(&mut c), "Bucket 'b' has no replicas");
+    assert_says(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
 }
 
 #[test]
@@ -248,7 +255,7 @@ fn all_requests_of_a_bucket_without_replicas_are_refused() {
                 assert_says(&refusal, "bucket 'b' has no replicas");
                 assert!(!refusal.may_succeed_elsewhere());
             }
-            assert_says(&warnings(&mut c), "Bucket 'b' has no replicas");
+            assert_says(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
             assert_finishes(&mut c, &EU, 2);
         }
     }

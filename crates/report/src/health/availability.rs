@@ -3,6 +3,7 @@
 use quorate_protocol::{ClusterStatus, LiveLayouts};
 
 use crate::availability::{Availability, Outage};
+use crate::warning::{Warning, WarningCode};
 
 /// The maximum number of buckets or nodes that one sentence names.
 const NAMED_MAX: usize = 4;
@@ -12,15 +13,19 @@ pub(crate) fn warnings(
     availability: &Availability,
     status: &ClusterStatus,
     live: &LiveLayouts,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let has_regions = live.all().any(|layout| layout.regions().count() > 1);
     let describe = |outage| describe(outage, availability.partitions, has_regions);
     let mut warnings = Vec::from_iter(availability.outages.iter().map(describe));
     if !availability.can_change_layout {
         let hint = down_nodes_hint(status, live);
-        warnings.push(format!(
-            "Layout changes fail, because no majority of the nodes may vote. {}",
-            hint.as_deref().unwrap_or("Fix the problems below first.")
+        warnings.push(Warning::new(
+            WarningCode::LayoutQuorumUnavailable,
+            format!(
+                "Layout changes are unavailable: no majority of nodes can vote. {}",
+                hint.as_deref()
+                    .unwrap_or("Resolve the other warnings first.")
+            ),
         ));
     }
     warnings
@@ -51,15 +56,15 @@ pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<Str
     ))
 }
 
-fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> String {
+fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
     let what = match (outage.failing_reads, outage.failing_writes) {
-        (reads, 0) => format!("Reads fail in {reads}"),
-        (0, writes) => format!("Writes fail in {writes}"),
-        (reads, writes) if reads == writes => format!("Reads and writes fail in {reads}"),
-        (reads, writes) => format!("Reads fail in {reads} and writes in {writes}"),
+        (reads, 0) => format!("reads fail in {reads}"),
+        (0, writes) => format!("writes fail in {writes}"),
+        (reads, writes) if reads == writes => format!("reads and writes fail in {reads}"),
+        (reads, writes) => format!("reads fail in {reads} and writes in {writes}"),
     };
     let clients = if has_regions {
-        format!(", for clients in {}", outage.regions.join(", "))
+        format!(" for clients in {}", outage.regions.join(", "))
     } else {
         String::new()
     };
@@ -68,18 +73,22 @@ fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> String {
     } else {
         ""
     };
-    format!(
-        "{what} of {partitions} partitions of {} (replica set {}){clients}.{weaker}",
-        describe_buckets(outage),
-        outage.replica_set
+    Warning::new(
+        WarningCode::QuorumUnavailable,
+        format!(
+            "Quorum unavailable for {} (replica set {}): {what} of {partitions} \
+             partitions{clients}.{weaker}",
+            describe_buckets(outage),
+            outage.replica_set
+        ),
     )
 }
 
 fn describe_buckets(outage: &Outage) -> String {
     let consistency = if outage.linearizable {
-        "linearizable"
+        "linearizable "
     } else {
-        "eventual"
+        ""
     };
     let named = outage.buckets.iter().take(NAMED_MAX);
     let named = Vec::from_iter(named.map(|name| format!("'{name}'")));
@@ -87,9 +96,9 @@ fn describe_buckets(outage: &Outage) -> String {
     let names = named.join(", ");
     match (outage.bucket_count, others) {
         (0, _) => "new buckets".to_owned(),
-        (1, _) => format!("{consistency} bucket {names}"),
-        (_, 0) => format!("{consistency} buckets {names}"),
-        _ => format!("{consistency} buckets {names} and {others} more"),
+        (1, _) => format!("{consistency}bucket {names}"),
+        (_, 0) => format!("{consistency}buckets {names}"),
+        _ => format!("{consistency}buckets {names} and {others} more"),
     }
 }
 
@@ -111,9 +120,10 @@ mod tests {
             failing_writes: 9,
         };
         assert_eq!(
-            describe(&outage, 256, true),
-            "Reads fail in 7 and writes in 9 of 256 partitions of eventual buckets 'a', 'b', 'c', \
-             'd' and 16 more (replica set shop), for clients in eu. Reads with r=1 still work."
+            describe(&outage, 256, true).message,
+            "Quorum unavailable for buckets 'a', 'b', 'c', 'd' and 16 more (replica set shop): \
+             reads fail in 7 and writes in 9 of 256 partitions for clients in eu. Reads with r=1 \
+             still work."
         );
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::{BackupStatus, span_text};
 
 use crate::nodes::NodeOverview;
+use crate::warning::{Warning, WarningCode};
 
 /// A backup is late if it began this number of seconds more than two intervals ago.
 const BACKUP_S_MAX: u64 = 600;
@@ -31,23 +32,23 @@ fn backups(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)
 }
 
 /// Says when the last scheduled backup was made.
-pub(crate) fn last(nodes: &[NodeOverview]) -> Option<String> {
+pub(crate) fn last(nodes: &[NodeOverview]) -> Option<Warning> {
     let (latest, age) = latest(nodes)?;
     let running = backups(nodes).find(|(_, backup)| backup.running);
-    let running = running.map_or(String::new(), |(name, _)| format!(" {name} is making one."));
-    match latest.last_s {
-        // If a node could not look, there may be one.
-        0 if latest.error.is_some() => None,
-        0 => Some(format!("There is no scheduled backup yet.{running}")),
-        _ => Some(format!(
-            "The last backup began {} ago.{running}",
-            span_text(age)
-        )),
-    }
+    let running = running.map_or(String::new(), |(name, _)| {
+        format!(" A backup is running on {name}.")
+    });
+    let message = match latest.last_s {
+        // A backup may exist if the node could not list them.
+        0 if latest.error.is_some() => return None,
+        0 => format!("No scheduled backup has completed yet.{running}"),
+        _ => format!("Latest backup started {} ago.{running}", span_text(age)),
+    };
+    Some(Warning::new(WarningCode::BackupStatus, message))
 }
 
 /// Reports that no node can make backups, or that the last one is old and no other is under way.
-pub(super) fn late(nodes: &[NodeOverview]) -> Option<String> {
+pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
     let (latest, age) = latest(nodes)?;
     let mut errors: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, backup) in backups(nodes) {
@@ -56,10 +57,13 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<String> {
         }
     }
     let errors = errors.iter();
-    let errors = errors.map(|(error, names)| format!("{} reports: {error}", names.join(", ")));
+    let errors = errors.map(|(error, names)| format!("{}: {error}", names.join(", ")));
     let errors = errors.collect::<Vec<_>>().join("; ");
     if backups(nodes).all(|(_, backup)| backup.error.is_some()) {
-        return Some(format!("No node can make backups now. {errors}."));
+        return Some(Warning::new(
+            WarningCode::BackupFailing,
+            format!("Backups are failing on all nodes. {errors}."),
+        ));
     }
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let uptime = reported.map(|told| told.uptime_s).max().unwrap_or(0);
@@ -74,22 +78,28 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<String> {
     }
     let why = match (errors.is_empty(), maker) {
         (false, _) => errors,
-        (true, Some((name, _))) => format!(
-            "{name} has been making one for too long: look at its log, and raise \
-             `background_bytes_per_second` if it is only slow"
-        ),
-        (true, None) => "Look at the nodes' logs".to_owned(),
+        (true, Some((name, _))) => {
+            format!(
+                "A backup is still running on {name}. If its log shows no errors, raise \
+                     `background_bytes_per_second`"
+            )
+        }
+        (true, None) => "Check the node logs".to_owned(),
     };
     let every = span_text(latest.interval_s);
-    Some(format!(
-        "The nodes should make a backup every {every}, but the last one is older. {why}."
+    Some(Warning::new(
+        WarningCode::BackupOverdue,
+        format!("Backup overdue: scheduled every {every}. {why}."),
     ))
 }
 
 /// What is wrong with the backups although the nodes make them. All nodes see the same backups, so
 /// one report is enough.
-pub(super) fn warning(nodes: &[NodeOverview]) -> Option<String> {
+pub(super) fn degraded(nodes: &[NodeOverview]) -> Option<Warning> {
     let mut warnings = backups(nodes).filter_map(|(_, backup)| backup.warning.as_ref());
     let warning = warnings.next()?;
-    Some(format!("Look at the backups: {warning}."))
+    Some(Warning::new(
+        WarningCode::BackupDegraded,
+        format!("Backups degraded: {warning}."),
+    ))
 }

@@ -4,38 +4,49 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{ClusterStatus, Superseded, last_region_text};
 
+use crate::warning::{Warning, WarningCode};
+
 /// The warnings of `quorate status` about the buckets that are not covered.
-pub(super) fn uncovered(status: &ClusterStatus) -> Vec<String> {
+pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
     let nodes = status.nodes.iter();
     let leaving = nodes.clone().flat_map(|node| &node.leaving_buckets);
     let leaving = BTreeSet::from_iter(leaving);
     let uncovered = nodes.flat_map(|node| &node.uncovered_buckets);
     let uncovered = BTreeSet::from_iter(uncovered);
     let mut warnings = Vec::from_iter(uncovered.into_iter().map(|name| {
-        format!(
-            "Bucket '{name}' has no replicas, because the cluster has no node in its regions. Drop \
-             it, or add a node in one of its regions. Then restore it from a backup."
+        Warning::new(
+            WarningCode::BucketWithoutReplicas,
+            format!(
+                "Bucket '{name}' has no replicas: the cluster has no node in its regions. Drop \
+                     the bucket or add a node there, then restore it from a backup."
+            ),
         )
     }));
     if !leaving.is_empty() {
-        warnings.push(format!(
-            "The layout change is stalled, because {}. They accept no writes until then.",
-            last_region_text(leaving)
+        warnings.push(Warning::new(
+            WarningCode::LastRegionLeaving,
+            format!(
+                "Layout change blocked: {}. These buckets reject writes until then.",
+                last_region_text(leaving)
+            ),
         ));
     }
     warnings
 }
 
 /// A note for `quorate status` about each superseded generation that a node reports.
-pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = String> {
+pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
     let nodes = status.nodes.iter();
     let names = nodes.flat_map(|node| &node.superseded);
     BTreeSet::from_iter(names).into_iter().map(|name| {
-        format!(
-            "Bucket '{}' was in use when it was created. Writes that raced with the creation, if \
-             any, are in '{name}'. When all nodes are up, save them with `quorate export --r \
-             all`. Then remove that name with `quorate bucket drop`.",
-            Superseded::bucket_of(name)
+        Warning::new(
+            WarningCode::BucketSuperseded,
+            format!(
+                "Bucket '{}' was created while in use: any writes that raced with its creation are \
+                 in '{name}'. When all nodes are up, save them with `quorate export --r all`, then \
+                 remove that name with `quorate bucket drop`.",
+                Superseded::bucket_of(name)
+            ),
         )
     })
 }

@@ -2,11 +2,13 @@
 
 use quorate_protocol::{ClusterStatus, ExpiredSpace};
 
+use crate::warning::{Warning, WarningCode};
+
 /// Less space than this is not worth a note, in bytes.
 const BYTES_MIN: u64 = 1 << 20;
 
 /// How much space waits, and for what. Each note names the node on which it is most.
-pub(crate) fn notes(status: &ClusterStatus) -> Vec<String> {
+pub(crate) fn notes(status: &ClusterStatus) -> Vec<Warning> {
     let most = |bytes: fn(&ExpiredSpace) -> u64| {
         let all = status.nodes.iter();
         let all = all.filter_map(|node| Some((&node.name, node.expired_space.as_ref()?)));
@@ -14,18 +16,26 @@ pub(crate) fn notes(status: &ClusterStatus) -> Vec<String> {
         most.filter(|(_, space)| bytes(space) >= BYTES_MIN)
     };
     let lately = most(|space| space.lately_bytes).map(|(name, space)| {
-        format!(
-            "{name} keeps about {} MiB of Redis values that have expired lately. Their space \
-             returns about 70 minutes after their expiry.",
-            space.lately_bytes >> 20
+        Warning::for_node(
+            WarningCode::ExpiredDataRetained,
+            name,
+            format!(
+                "Expired Redis values use about {} MiB on {name}. The space is reclaimed about 70 \
+                 minutes after expiry.",
+                space.lately_bytes >> 20
+            ),
         )
     });
     let blocked = most(|space| space.blocked_bytes).map(|(name, space)| {
-        format!(
-            "{name} keeps {} MiB of expired Redis values until it reaches {}, which may know later \
-             expiry times.",
-            space.blocked_bytes >> 20,
-            space.waits_for.join(" and ")
+        Warning::for_node(
+            WarningCode::ExpiredDataBlocked,
+            name,
+            format!(
+                "Purge of expired Redis values is blocked on {name}: {} MiB retained until it \
+                 reaches {}, where their TTLs may have been extended.",
+                space.blocked_bytes >> 20,
+                space.waits_for.join(" and ")
+            ),
         )
     });
     lately.into_iter().chain(blocked).collect()
@@ -36,6 +46,7 @@ mod tests {
     use quorate_protocol::NodeStatus;
 
     use super::*;
+    use crate::fixtures::assert_warning;
 
     #[test]
     fn the_notes_say_how_much_space_waits_and_for_what() {
@@ -55,16 +66,22 @@ mod tests {
                 ..ClusterStatus::default()
             })
         };
-        assert_eq!(notes_of(vec![node("node-1", 900, 900)]), [""; 0]);
+        assert_eq!(notes_of(vec![node("node-1", 900, 900)]), []);
         let notes = notes_of(vec![
             node("node-1", 9 << 20, 0),
             node("node-2", 8 << 20, 148 << 20),
         ]);
-        assert!(
-            notes[0].starts_with("node-1 keeps about 9 MiB"),
-            "{notes:?}"
+        assert_warning(
+            &notes[..1],
+            WarningCode::ExpiredDataRetained,
+            &["node-1"],
+            &["9 MiB"],
         );
-        assert!(notes[1].starts_with("node-2 keeps 148 MiB"), "{notes:?}");
-        assert!(notes[1].contains("until it reaches node-3"), "{notes:?}");
+        assert_warning(
+            &notes[1..],
+            WarningCode::ExpiredDataBlocked,
+            &["node-2"],
+            &["148 MiB", "node-3"],
+        );
     }
 }

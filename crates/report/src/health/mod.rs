@@ -17,6 +17,7 @@ use quorate_protocol::{
 use crate::machines::Machines;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview, RegionState};
+use crate::warning::{Warning, WarningCode};
 
 /// Clocks that differ by more than this number of seconds are reported. Values with a ttl expire by
 /// these clocks, writes to `lww` buckets are ordered by them, and operators compare the times in
@@ -47,14 +48,14 @@ const LAYOUT_S_MAX: u64 = 10;
 /// after its start. Usually it knows within a second.
 const UNVERIFIED_S_MAX: u64 = 10;
 
-/// The problems of the nodes, except those between regions, each as a text that says what to do.
+/// Runs all health checks, except those of regions and availability.
 pub(crate) fn warnings(
     nodes: &[NodeOverview],
     regions: &[RegionOverview],
     links: &[RegionLink],
     status: &ClusterStatus,
     now_s: u64,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let machines = Machines::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let mut warnings = Vec::new();
     let is_unreachable = |node: &&NodeOverview| {
@@ -77,10 +78,17 @@ pub(crate) fn warnings(
         nodes.iter().all(|node| node.name != *name) && missed.any(|missed| missed == name)
     });
     if !changing.is_empty() {
-        warnings.push(format!(
-            "A layout change has nodes that do not answer: {}. Run `quorate cluster progress`.",
-            changing.join(", ")
-        ));
+        warnings.push(
+            Warning::new(
+                WarningCode::LayoutChangeBlocked,
+                format!(
+                    "Layout change blocked by unreachable nodes: {}. Run `quorate cluster \
+                     progress`.",
+                    changing.join(", ")
+                ),
+            )
+            .with_nodes(&changing),
+        );
     }
     // An unreachable node needs no further warning if it is down, or if its whole region is
     // unreachable from the region of the node that reports it, or behind a saturated link.
@@ -108,24 +116,31 @@ pub(crate) fn warnings(
             .filter(|name| !is_told(name, node) && !changing.contains(name))
             .collect();
         if !unseen.is_empty() {
-            warnings.push(format!(
-                "{} cannot reach {}, but other nodes can: look at the network between them.",
-                node.name,
-                machines.names(&unseen).join(", ")
-            ));
+            let (name, peers) = (&node.name, machines.names(&unseen).join(", "));
+            let message = format!(
+                "{name} cannot reach {peers}, but other nodes can. Check the network \
+                         between them."
+            );
+            let warning = Warning::for_node(WarningCode::PeerUnreachable, name, message);
+            warnings.push(warning.with_cause(&peers));
         }
         if let Some(newest) = newest
             && reported.layout_version < newest.layout_version
         {
-            warnings.push(format!(
-                "{} has layout version {}, and {} has had {} for {}: they refuse each other's \
-                 requests. Check the network and the disk space of {}, and read its log.",
-                node.name,
-                reported.layout_version,
-                newest.name,
-                newest.layout_version,
-                span_text(newest.layout_s),
-                node.name
+            warnings.push(Warning::for_node(
+                WarningCode::LayoutOutdated,
+                &node.name,
+                format!(
+                    "{} has an outdated layout: version {}, while {} has had version {} for {}. \
+                     They reject each other's requests. Check the log, network and disk space of \
+                     {}.",
+                    node.name,
+                    reported.layout_version,
+                    newest.name,
+                    newest.layout_version,
+                    span_text(newest.layout_s),
+                    node.name
+                ),
             ));
         }
         warnings.extend(own_problems(&node.name, reported));
@@ -134,7 +149,7 @@ pub(crate) fn warnings(
     warnings.extend(large_partition(nodes));
     warnings.extend(undated_keys(nodes));
     warnings.extend(backups::late(nodes));
-    warnings.extend(backups::warning(nodes));
+    warnings.extend(backups::degraded(nodes));
     warnings.extend(clocks(nodes, now_s));
     warnings.extend(secrets(status));
     let copies = status
@@ -142,12 +157,16 @@ pub(crate) fn warnings(
         .iter()
         .filter(|non_member| non_member.is_copy);
     warnings.extend(copies.map(|NonMember { name, quic, .. }| {
-        format!(
-            "A second process runs with the files of {name}, at {quic}, and the other nodes refuse \
-             it. Stop it. To use its host, create a new node with `quorate admit`."
+        Warning::for_node(
+            WarningCode::DuplicateNode,
+            name,
+            format!(
+                "Duplicate node: a second process at {quic} uses the identity of {name} and is \
+                     rejected by its peers. Stop it, and use `quorate admit` to add that host."
+            ),
         )
     }));
-    machines.group(&warnings)
+    Warning::group_by_machine(&warnings, &machines)
 }
 
 /// Why a node cannot serve requests, as the node that was asked sees it. If all nodes of a machine
@@ -156,25 +175,22 @@ fn unavailable(
     node: &NodeOverview,
     nodes: &[NodeOverview],
     status: &ClusterStatus,
-) -> Option<String> {
-    let asked = &status.node;
+) -> Option<Warning> {
+    let (name, asked) = (&node.name, &status.node);
     let mut neighbours = status.nodes.iter();
     let failure = neighbours.find_map(|other| other.failed_neighbours.get(&node.name));
     if let (NodeState::Down, Some(reason)) = (node.state, failure) {
-        let name = &node.name;
-        return Some(format!(
-            "{name} cannot run: {reason}. Its process tries to start it again every minute."
-        ));
+        let message = format!("{name} has failed: {reason}. A restart is attempted every minute.");
+        return Some(Warning::for_node(WarningCode::NodeFailed, name, message).with_cause(reason));
     }
     // An unhealthy node may not answer in time, so the other nodes report it too.
     let mut known = status.nodes.iter().flat_map(|by| &by.unhealthy);
     if let Some((_, symptom)) = known.find(|(id, _)| *id == node.id.0)
         && node.reason.is_none()
     {
-        let name = &node.name;
-        return Some(format!(
-            "{name} is unhealthy: {symptom}. Check its log, its disk and its network."
-        ));
+        let message = format!("{name} is unhealthy: {symptom}. Check its log, disk and network.");
+        let warning = Warning::for_node(WarningCode::NodeUnhealthy, name, message);
+        return Some(warning.with_cause(symptom));
     }
     match (node.state, &node.reason) {
         (NodeState::Down, _) => {
@@ -182,39 +198,49 @@ fn unavailable(
             let on_machine: Vec<&NodeOverview> = on_machine.collect();
             let is_lost = on_machine.iter().all(|node| node.state == NodeState::Down);
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
-            let what = if is_lost && names.len() > 1 {
-                if names[0] != node.name {
-                    return None;
-                }
-                format!("Machine {} ({} nodes)", node.machine, names.len())
-            } else {
-                node.name.clone()
-            };
-            Some(format!(
-                "{what} does not answer {asked}: check whether it runs, and whether UDP {} is \
-                 reachable.",
+            let details = format!(
+                "no response to {asked}. Check that it is running and that UDP {} is reachable.",
                 node.quic
-            ))
+            );
+            if !is_lost || names.len() == 1 {
+                let message = format!("{name} is down: {details}");
+                return Some(Warning::for_node(WarningCode::NodeDown, name, message));
+            }
+            (names[0] == name).then(|| {
+                let (machine, count) = (&node.machine, names.len());
+                let message = format!("Machine {machine} ({count} nodes) is down: {details}");
+                Warning::new(WarningCode::MachineDown, message).with_nodes(&names)
+            })
         }
-        (NodeState::CutOff, _) => Some(format!(
-            "{} does not answer {asked}, but other nodes can reach it: look at the network between \
-             the two.",
-            node.name
+        (NodeState::CutOff, _) => Some(Warning::for_node(
+            WarningCode::NodePartitioned,
+            name,
+            format!(
+                "{name} is unreachable from {asked}, but reachable from other nodes. Check the \
+                     network between them."
+            ),
         )),
-        (_, Some(reason)) => Some(format!("{} is not ready: {reason}.", node.name)),
+        (_, Some(reason)) => {
+            let message = format!("{name} is not ready: {reason}.");
+            Some(Warning::for_node(WarningCode::NodeNotReady, name, message).with_cause(reason))
+        }
         _ => None,
     }
 }
 
 /// The problems that a node reports of itself.
-fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
+fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
     let mut warnings = Vec::new();
     let maintenance = &reported.maintenance;
     if maintenance.recovering > 0 {
-        warnings.push(format!(
-            "{name} has lost state and is recovering it from the other replicas: {} partitions are \
-             left. It answers no reads of these partitions until then.",
-            maintenance.recovering
+        warnings.push(Warning::for_node(
+            WarningCode::NodeRecovering,
+            name,
+            format!(
+                "{name} is recovering lost data: {} partitions remaining. It serves no reads for \
+                 them until they are recovered.",
+                maintenance.recovering
+            ),
         ));
     }
     // A node is active soon after its start, unless it reaches too few other nodes.
@@ -224,54 +250,78 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
         LifecycleState::Active | LifecycleState::Waiting
     );
     if is_stuck && reported.uptime_s > UNVERIFIED_S_MAX {
-        warnings.push(format!(
-            "{name} is in the state {}: {}. Start the nodes that are down, or check its network.",
-            maintenance.state.name(),
-            maintenance.state.reason()
-        ));
+        warnings.push(
+            Warning::for_node(
+                WarningCode::NodeInactive,
+                name,
+                format!(
+                    "{name} is not active (state: {}): {}. Check that its peers are running and \
+                     reachable.",
+                    maintenance.state.name(),
+                    maintenance.state.reason()
+                ),
+            )
+            .with_cause(maintenance.state.name()),
+        );
     }
     if maintenance.corrupt_keys > 0 {
-        warnings.push(format!(
-            "{name} has found {} corrupt records, which are being repaired from the other \
-             replicas: check its disk.",
-            maintenance.corrupt_keys
+        warnings.push(Warning::for_node(
+            WarningCode::CorruptRecords,
+            name,
+            format!(
+                "{name} has {} corrupt records; repair from other replicas is in progress. Check \
+                 its disk.",
+                maintenance.corrupt_keys
+            ),
         ));
     }
     let overload = reported.traffic.overload.iter();
     warnings.extend(overload.flat_map(|overload| overload::warnings(overload, name)));
     let certificate = &reported.certificate;
     if certificate.is_due(reported.clock_s) {
-        warnings.push(format!(
-            "{name}'s certificate expires at {}. After that, no node or client can connect to it: \
-             renew it with `quorate certificates renew` on the machine that has the CA's \
-             private key.",
-            certificate.until_text()
+        warnings.push(Warning::for_node(
+            WarningCode::CertificateExpiring,
+            name,
+            format!(
+                "Certificate expiring on {name}: connections will fail after {}. Run `quorate \
+                 certificates renew` on the machine with the CA key.",
+                certificate.until_text()
+            ),
         ));
     }
     if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
-        warnings.push(format!(
-            "{name}'s disk is slow: {} MiB of writes wait for it. With {} to {} MiB, depending on \
-             its memory, the node refuses writes, and gets them from the other replicas later. \
-             Check the disk, and what else uses it.",
-            reported.disk_backlog_bytes >> 20,
-            DISK_BACKLOG_BYTES_MIN >> 20,
-            DISK_BACKLOG_BYTES_MAX >> 20
+        warnings.push(Warning::for_node(
+            WarningCode::DiskSlow,
+            name,
+            format!(
+                "Slow disk on {name}: {} MiB of writes queued. The node rejects writes at {} to {} \
+                 MiB, depending on its memory. Check the disk and competing I/O.",
+                reported.disk_backlog_bytes >> 20,
+                DISK_BACKLOG_BYTES_MIN >> 20,
+                DISK_BACKLOG_BYTES_MAX >> 20
+            ),
         ));
     }
     let is_low =
         reported.disk_free_bytes < (reported.disk_bytes + reported.disk_free_bytes) / FREE_PART_MIN;
     if reported.disk_free_bytes < reported.disk_reserve_bytes {
-        warnings.push(format!(
-            "{name}'s disk is nearly full: {} bytes are free, and it stores new values only \
-             with at least {}. Until then, it forwards puts to other replicas; reads and \
-             deletes go on.",
-            reported.disk_free_bytes, reported.disk_reserve_bytes
+        warnings.push(Warning::for_node(
+            WarningCode::DiskFull,
+            name,
+            format!(
+                "Disk full on {name}: {} bytes free, {} reserved. Puts are forwarded to other \
+                 replicas; reads and deletes still work. Free disk space or add nodes.",
+                reported.disk_free_bytes, reported.disk_reserve_bytes
+            ),
         ));
     } else if is_low && reported.disk_free_bytes > 0 {
-        warnings.push(format!(
-            "{name}'s disk is nearly full: {} bytes are free, and its data takes {}. Free some \
-             space, or add nodes.",
-            reported.disk_free_bytes, reported.disk_bytes
+        warnings.push(Warning::for_node(
+            WarningCode::DiskSpaceLow,
+            name,
+            format!(
+                "Low disk space on {name}: {} bytes free, {} used. Free disk space or add nodes.",
+                reported.disk_free_bytes, reported.disk_bytes
+            ),
         ));
     }
     warnings
@@ -279,7 +329,7 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
 
 /// Reports the largest partition if it is much larger than the others. All its replicas find it, so
 /// only one node is named.
-fn large_partition(nodes: &[NodeOverview]) -> Option<String> {
+fn large_partition(nodes: &[NodeOverview]) -> Option<Warning> {
     let largest = nodes.iter().filter_map(|node| {
         let largest = node.reported.as_ref()?.largest_partition.as_ref()?;
         Some((&*node.name, largest))
@@ -291,25 +341,28 @@ fn large_partition(nodes: &[NodeOverview]) -> Option<String> {
         return None;
     }
     let why = match &largest.group {
-        None => "Look for very large values".to_owned(),
+        None => "Check for very large values".to_owned(),
         Some(group) => format!(
-            "Its largest group or hash tag is '{}' in bucket '{}', with {} MiB: move some of its \
-             keys to new ones",
+            "Split its largest group or hash tag, '{}' in bucket '{}' ({} MiB)",
             group.group,
             group.bucket,
             group.bytes >> 20
         ),
     };
-    Some(format!(
-        "A partition of {name} has {} MiB of data, and the average is {} MiB. {why}.",
-        largest.bytes >> 20,
-        largest.average_bytes >> 20,
+    Some(Warning::for_node(
+        WarningCode::LargePartition,
+        name,
+        format!(
+            "Large partition on {name}: {} MiB, average {} MiB. {why}.",
+            largest.bytes >> 20,
+            largest.average_bytes >> 20,
+        ),
     ))
 }
 
 /// A bucket of Redis clients that may fill a disk, because its keys never expire. Redis would
 /// delete the oldest ones then, so such applications rely on that.
-fn undated_keys(nodes: &[NodeOverview]) -> Option<String> {
+fn undated_keys(nodes: &[NodeOverview]) -> Option<Warning> {
     let growing = nodes.iter().filter_map(|node| {
         let reported = node.reported.as_ref()?;
         let undated = reported.undated_keys.as_ref()?;
@@ -318,18 +371,21 @@ fn undated_keys(nodes: &[NodeOverview]) -> Option<String> {
         is_growing.then_some((&*node.name, undated))
     });
     let (name, undated) = growing.max_by_key(|(_, undated)| undated.keys)?;
-    Some(format!(
-        "Redis clients have stored {} keys without a TTL in bucket '{bucket}' since {name} \
-         started, and its disk is more than half full. Quorate deletes none of them: set a \
-         TTL in the application, or give the bucket one with \
-         `quorate bucket update {bucket} --ttl 7d`.",
-        undated.keys,
-        bucket = undated.bucket,
+    Some(Warning::for_node(
+        WarningCode::KeysWithoutTtl,
+        name,
+        format!(
+            "Redis keys without a TTL are filling the disk of {name}: {} keys added to bucket \
+             '{bucket}' since startup, disk over 50% full. Keys are never evicted. Set a TTL, for \
+             example with `quorate bucket update {bucket} --ttl 7d`.",
+            undated.keys,
+            bucket = undated.bucket,
+        ),
     ))
 }
 
 /// Names the nodes whose context secret differs from that of the others.
-fn secrets(status: &ClusterStatus) -> Option<String> {
+fn secrets(status: &ClusterStatus) -> Option<Warning> {
     let mut names: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for reported in &status.nodes {
         names
@@ -342,34 +398,29 @@ fn secrets(status: &ClusterStatus) -> Option<String> {
     }
     let largest = names.values().map(Vec::len).max().unwrap_or(0);
     let (others, few): (Vec<_>, Vec<_>) = names.values().partition(|names| names.len() == largest);
-    let whose = match (&others[..], &few[..]) {
-        ([_], few) => {
-            let few: Vec<&str> = few.iter().flat_map(|names| names.iter().copied()).collect();
-            format!(
-                "The `secret` of {} differs from that of the others",
-                few.join(" and ")
-            )
-        }
-        _ => {
-            let names: Vec<&str> = status
-                .nodes
-                .iter()
-                .map(|reported| &*reported.name)
-                .collect();
-            format!("The `secret` files of {} differ", names.join(" and "))
-        }
+    // Without a single largest group, any of the nodes may have the wrong file.
+    let suspects: Vec<&str> = if others.len() == 1 {
+        few.into_iter().flatten().copied().collect()
+    } else {
+        status.nodes.iter().map(|node| &*node.name).collect()
     };
-    Some(format!(
-        "{whose}: a context that one node gives out is refused by another. Copy the file from the \
-         node that is right, and restart the node that gets it."
-    ))
+    Some(
+        Warning::new(
+            WarningCode::SecretMismatch,
+            format!(
+                "Cluster secret mismatch on {}: nodes reject each other's contexts. Copy the \
+                 correct `secret` file to the affected nodes and restart them.",
+                suspects.join(", ")
+            ),
+        )
+        .with_nodes(&suspects),
+    )
 }
 
 /// Names the nodes whose clocks differ from the others. A node that has found a fault in its own
 /// clock reports that itself.
-fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
-    const REMEDY: &str = "Set it, for example with NTP: the expiry of values with a ttl, the order \
-        of writes to `lww` buckets, certificates and logs depend on it.";
+fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
+    const REMEDY: &str = "TTLs, `lww` ordering and certificates depend on the clock. Check NTP.";
     let reported = nodes
         .iter()
         .filter_map(|node| Some((node, node.reported.as_ref()?)));
@@ -379,14 +430,18 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
     if let Some(tie) = tie_of_regions(&reported) {
         return vec![tie];
     }
-    let faults = reported.iter().filter_map(|(_, reported)| {
+    let faults = reported.iter().filter_map(|(node, reported)| {
         let fault = reported.clock_fault.as_ref()?;
-        Some(format!(
-            "{fault}. Set the clock right, for example with NTP. Until then it refuses writes to \
-             `lww` buckets and to registers in maps, and values with a ttl."
+        Some(Warning::for_node(
+            WarningCode::ClockFault,
+            &node.name,
+            format!(
+                "Clock fault: {fault}. The node rejects writes to `lww` buckets and map \
+                     registers, and writes with a TTL. Check NTP."
+            ),
         ))
     });
-    let mut warnings: Vec<String> = faults.collect();
+    let mut warnings: Vec<Warning> = faults.collect();
     let mut all: Vec<u64> = reported
         .iter()
         .map(|(_, reported)| reported.clock_s)
@@ -409,11 +464,17 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
             } else {
                 ""
             };
-            warnings.push(format!(
-                "The clocks of {}{here} are {} apart. {REMEDY}",
-                names.join(" and "),
-                span_text(last - first)
-            ));
+            warnings.push(
+                Warning::new(
+                    WarningCode::ClockSkew,
+                    format!(
+                        "Clock skew between {}{here}: {}. {REMEDY}",
+                        names.join(" and "),
+                        span_text(last - first)
+                    ),
+                )
+                .with_nodes(&names),
+            );
         }
         return warnings;
     }
@@ -424,17 +485,21 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
         } else {
             "ahead of"
         };
-        format!(
-            "{}'s clock is {} {way} the others. {REMEDY}",
-            node.name,
-            span_text(reported.clock_s.abs_diff(median))
+        Warning::for_node(
+            WarningCode::ClockSkew,
+            &node.name,
+            format!(
+                "Clock skew on {}: {} {way} the cluster median. {REMEDY}",
+                node.name,
+                span_text(reported.clock_s.abs_diff(median))
+            ),
         )
     }));
     warnings
 }
 
 /// Names the regions on both sides, if the clocks of half of the nodes contradict the other half.
-fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<String> {
+fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warning> {
     let clocks = reported.iter();
     let mut clocks = Vec::from_iter(clocks.map(|(node, status)| (status.clock_s, &*node.region)));
     clocks.sort_unstable();
@@ -445,14 +510,16 @@ fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Strin
     let is_tie = early.len() == late.len() && apart_s > CLOCK_OFF_MAX.as_secs();
     let refuses = reported.iter().all(|(_, one)| one.clock_fault.is_some());
     (is_tie && refuses && behind.is_disjoint(&ahead)).then(|| {
-        format!(
-            "The clocks in region {} are {} ahead of those in region {}, and neither side has a \
-             majority. So all nodes refuse Redis writes, writes to `lww` buckets and to registers \
-             in maps, and values with a ttl. Set the wrong clocks right, for example with NTP, or \
-             stop their nodes.",
-            Vec::from_iter(ahead).join(" and "),
-            span_text(apart_s),
-            Vec::from_iter(behind).join(" and ")
+        Warning::new(
+            WarningCode::RegionClockConflict,
+            format!(
+                "Clock conflict: region {} is {} ahead of region {}, and neither side has a \
+                 majority. All nodes reject Redis writes, writes to `lww` buckets and map \
+                 registers, and writes with a TTL. Check NTP, or stop the nodes with wrong clocks.",
+                Vec::from_iter(ahead).join(" and "),
+                span_text(apart_s),
+                Vec::from_iter(behind).join(" and ")
+            ),
         )
     })
 }

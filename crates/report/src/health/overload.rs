@@ -3,31 +3,40 @@
 use quorate_protocol::{Offender, Overload};
 
 use crate::nodes::NodeOverview;
+use crate::warning::{Warning, WarningCode};
 
 /// The warnings about the node with this name.
-pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
+pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = Warning> {
     let client = match &overload.busiest_credential {
-        Some(name) => format!("The credential '{name}'"),
-        None => "A client with a certificate or without a credential".to_owned(),
+        Some(name) => format!("Credential '{name}'"),
+        None => "An anonymous or certificate-authenticated client".to_owned(),
     };
     let symptom = match overload.refused {
         0 => overload
             .has_standing_queue
-            .then(|| "its requests queue".to_owned()),
-        count => Some(format!("it has refused {count} requests in the last 10 s")),
+            .then(|| "requests are queueing".to_owned()),
+        count => Some(format!("{count} requests rejected in the last 10 s")),
     };
     let sheds = symptom.map(|symptom| {
-        format!(
-            "{node} is overloaded: {symptom}. {client} takes {} % of its time for clients. \
-             Slow this client down, or add nodes.",
-            overload.busiest_percent
+        Warning::for_node(
+            WarningCode::NodeOverloaded,
+            node,
+            format!(
+                "{node} is overloaded: {symptom}. {client} accounts for {}% of the request load. \
+                 Throttle this client or add nodes.",
+                overload.busiest_percent
+            ),
         )
+        .with_cause(&client)
     });
     let is_overdue = overload.runs_deferred_work.then(|| {
-        format!(
-            "{node} is overloaded, but runs garbage collection and other deferred work, \
-             because this work has waited too long or a disk is short of room. Requests get \
-             less time: add nodes."
+        Warning::for_node(
+            WarningCode::MaintenanceOverdue,
+            node,
+            format!(
+                "Maintenance overdue on {node}: garbage collection and other deferred work now \
+                     run despite overload, because of their age or low disk space. Add nodes."
+            ),
         )
     });
     sheds.into_iter().chain(is_overdue)
@@ -35,7 +44,7 @@ pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = 
 
 /// Notes about the clients that have reached a limit. They are not warnings, because any client
 /// could then fail `status --check`, and so block a rolling restart.
-pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<String> {
+pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<Warning> {
     let mut notes = Vec::new();
     for node in nodes {
         let all = node.reported.iter().flat_map(|one| &one.traffic.offenders);
@@ -44,13 +53,17 @@ pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<String> {
     notes
 }
 
-fn limit_reached(offender: &Offender, node: &str) -> String {
+fn limit_reached(offender: &Offender, node: &str) -> Warning {
     let times = match offender.count {
         1 => "once".to_owned(),
         count => format!("{count} times"),
     };
-    format!(
-        "{node}: client '{}' reached its limit of {} ({times}). Check this client.",
-        offender.client, offender.limit
+    Warning::for_node(
+        WarningCode::ClientLimitReached,
+        node,
+        format!(
+            "Client '{}' reached its limit of {} on {node} ({times}). Check this client.",
+            offender.client, offender.limit
+        ),
     )
 }

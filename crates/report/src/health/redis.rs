@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use quorate_protocol::{RedisRefusal, span_text};
 
 use crate::nodes::NodeOverview;
+use crate::warning::{Warning, WarningCode};
 
 /// A note names at most so many kinds of refusals, the most frequent ones.
 const NAMED_MAX: usize = 8;
 
 /// Names the commands that the nodes have refused in the last hour. This is a note and no warning,
 /// because any client can cause it, and an update waits until there are no warnings.
-pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<String> {
+pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<Warning> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let frontends = reported.filter_map(|reported| reported.traffic.redis.as_ref());
     let refusals: Vec<&RedisRefusal> = frontends.flat_map(|frontend| &frontend.refusals).collect();
@@ -32,10 +33,13 @@ pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<String> {
     });
     let mut named: Vec<String> = named.collect();
     named.extend((counts.len() > NAMED_MAX).then(|| "and others".to_owned()));
-    Some(format!(
-        "Commands of Redis clients were refused, the last one {} ago: {}. Libraries often hide \
-         this. The log of each node has the first error of each kind.",
-        span_text(ago_s),
-        named.join(", ")
+    Some(Warning::new(
+        WarningCode::RedisCommandsRejected,
+        format!(
+            "Redis commands rejected, most recently {} ago: {}. Client libraries often hide these \
+             errors. See the node logs for details.",
+            span_text(ago_s),
+            named.join(", ")
+        ),
     ))
 }

@@ -4,7 +4,9 @@ use quorate_protocol::{
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
+use super::WarningCode as Code;
 use super::*;
+use crate::fixtures::assert_warning;
 use crate::overview::Overview;
 
 const NOW: u64 = 1_800_000_000;
@@ -44,26 +46,16 @@ fn well(nodes: u64) -> ClusterStatus {
     }
 }
 
-fn warnings_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<String> {
+fn warnings_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<Warning> {
     let mut status = well(3);
     change(&mut status);
     Overview::new(&status, &layout(3), NOW).warnings
 }
 
-#[track_caller]
-fn one(warnings: &[String], parts: &[&str]) {
-    let [only] = warnings else {
-        panic!("one warning is expected: {warnings:?}");
-    };
-    for part in parts {
-        assert!(only.contains(part), "{part:?} is not in {only}");
-    }
-}
-
 #[test]
 fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
     let overview = Overview::new(&well(3), &layout(3), NOW);
-    assert_eq!(overview.warnings, Vec::<String>::new());
+    assert_eq!(overview.warnings, []);
     let shares: f64 = overview.nodes.iter().map(|node| node.share).sum();
     assert!((shares - 1.0).abs() < 1e-9, "{shares}");
     assert!(
@@ -86,9 +78,11 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
             node.certificate = times(renew_s);
         }
     });
-    one(
+    assert_warning(
         &warnings,
-        &["node-2's certificate expires at 20", "certificates renew"],
+        Code::CertificateExpiring,
+        &["node-2"],
+        &["after 20", "certificates renew"],
     );
 }
 
@@ -109,12 +103,14 @@ fn a_partition_that_is_much_larger_than_the_others_is_a_warning() {
             }
         })
     };
-    one(
+    assert_warning(
         &sizes(2 << 30, 5 << 20),
-        &["2048 MiB", "'ada' in bucket 'orders', with 1024 MiB"],
+        Code::LargePartition,
+        &["node-3"],
+        &["2048 MiB", "'ada' in bucket 'orders' (1024 MiB)"],
     );
-    assert_eq!(sizes(2 << 30, 1 << 30), [""; 0]);
-    assert_eq!(sizes(200 << 20, 5 << 20), [""; 0]);
+    assert_eq!(sizes(2 << 30, 1 << 30), []);
+    assert_eq!(sizes(200 << 20, 5 << 20), []);
 }
 
 #[test]
@@ -129,12 +125,14 @@ fn keys_that_never_expire_are_a_warning_once_the_disk_fills_up() {
             });
         })
     };
-    one(
+    assert_warning(
         &grown(200_000, 90 << 30),
-        &["200000 keys", "bucket 'redis-0'", "--ttl 7d"],
+        Code::KeysWithoutTtl,
+        &["node-1"],
+        &["200000 keys", "'redis-0'", "--ttl 7d"],
     );
-    assert_eq!(grown(200_000, 200 << 30), [""; 0]);
-    assert_eq!(grown(50_000, 90 << 30), [""; 0]);
+    assert_eq!(grown(200_000, 200 << 30), []);
+    assert_eq!(grown(50_000, 90 << 30), []);
 }
 
 #[test]
@@ -154,25 +152,31 @@ fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
             }
         })
     };
-    assert_eq!(reported(Some(7_000), |_| {}), [""; 0]);
-    one(
+    assert_eq!(reported(Some(7_000), |_| {}), []);
+    assert_warning(
         &reported(Some(8_000), |_| {}),
-        &["should make a backup every 1h"],
+        Code::BackupOverdue,
+        &[],
+        &["1h"],
     );
-    one(&reported(None, |_| {}), &["should make a backup every 1h"]);
+    assert_warning(&reported(None, |_| {}), Code::BackupOverdue, &[], &["1h"]);
     let is_running = |backup: &mut BackupStatus| backup.running = true;
-    assert_eq!(reported(Some(8_000), is_running), [""; 0]);
+    assert_eq!(reported(Some(8_000), is_running), []);
     let endless = reported(Some(2 * DAY), is_running);
-    one(&endless, &["node-1 has been making one for too long"]);
+    assert_warning(&endless, Code::BackupOverdue, &[], &["running on node-1"]);
     let fails = |backup: &mut BackupStatus| backup.error = Some("no space".into());
-    one(
+    assert_warning(
         &reported(Some(60), fails),
-        &["No node can make backups now", "no space"],
+        Code::BackupFailing,
+        &[],
+        &["no space"],
     );
     let warns = |backup: &mut BackupStatus| backup.warning = Some("one is gone".into());
-    one(
+    assert_warning(
         &reported(Some(60), warns),
-        &["Look at the backups: one is gone."],
+        Code::BackupDegraded,
+        &[],
+        &["one is gone"],
     );
     // A node whose clock is ahead does not make an old backup new.
     let apart = warnings_of(|status| {
@@ -186,7 +190,7 @@ fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
             });
         }
     });
-    let is_late = |warning: &String| warning.contains("should make a backup");
+    let is_late = |warning: &Warning| warning.code == Code::BackupOverdue;
     assert!(apart.iter().any(is_late), "{apart:?}");
 }
 
@@ -200,10 +204,15 @@ fn a_lost_machine_is_one_warning() {
     let mut status = well(4);
     status.nodes.pop();
     let warnings = Overview::new(&status, &layout, NOW).warnings;
-    one(&warnings, &["node-4 does not answer"]);
+    assert_warning(&warnings, Code::NodeDown, &["node-4"], &[]);
     status.nodes.pop();
     let warnings = Overview::new(&status, &layout, NOW).warnings;
-    one(&warnings, &["Machine host-b (2 nodes) does not answer"]);
+    assert_warning(
+        &warnings,
+        Code::MachineDown,
+        &["node-3", "node-4"],
+        &["host-b (2 nodes)"],
+    );
 }
 
 #[test]
@@ -214,7 +223,12 @@ fn a_node_that_is_down_is_named_once_with_its_address() {
         status.nodes[0].unreachable.push("node-2".into());
         status.nodes[1].unreachable.push("node-2".into());
     });
-    one(&warnings, &["node-2", "node-1", "10.0.0.2:7400"]);
+    assert_warning(
+        &warnings,
+        Code::NodeDown,
+        &["node-2"],
+        &["node-1", "10.0.0.2:7400"],
+    );
 }
 
 #[test]
@@ -225,7 +239,12 @@ fn a_neighbour_in_its_process_says_why_a_node_is_down() {
         let failure = ("node-2".to_owned(), "its files are corrupt".to_owned());
         status.nodes[1].failed_neighbours.extend([failure]);
     });
-    one(&warnings, &["node-2 cannot run: its files are corrupt."]);
+    assert_warning(
+        &warnings,
+        Code::NodeFailed,
+        &["node-2"],
+        &["its files are corrupt"],
+    );
 }
 
 #[test]
@@ -236,9 +255,11 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
     status.nodes[0].unreachable.push("node-2".into());
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.nodes[1].state, NodeState::CutOff);
-    one(
+    assert_warning(
         &overview.warnings,
-        &["node-2 does not answer node-1", "network"],
+        Code::NodePartitioned,
+        &["node-2"],
+        &["node-1"],
     );
     // The node is connected, but does not answer.
     status.nodes[0].unreachable.clear();
@@ -252,7 +273,12 @@ fn a_joining_node_that_is_down_is_no_fault_of_the_network() {
         status.silent.push("node-4".into());
         status.nodes[0].unreachable.push("node-4".into());
     });
-    one(&warnings, &["do not answer: node-4.", "cluster progress"]);
+    assert_warning(
+        &warnings,
+        Code::LayoutChangeBlocked,
+        &["node-4"],
+        &["cluster progress"],
+    );
 }
 
 #[test]
@@ -267,23 +293,27 @@ fn a_non_member_is_a_note_and_not_a_warning() {
         is_copy: false,
     });
     let overview = Overview::new(&status, &layout(3), NOW);
-    assert_eq!(overview.warnings, Vec::<String>::new());
-    one(
+    assert_eq!(overview.warnings, []);
+    assert_warning(
         &overview.notes,
-        &["node-4", "10.0.0.4:7400", "cluster plan", "cluster join"],
+        Code::NodeNotJoined,
+        &["node-4"],
+        &["10.0.0.4:7400", "cluster join"],
     );
     assert_eq!(overview.nodes.len(), 3);
     status.non_members[0].has_left = true;
     let notes = Overview::new(&status, &layout(3), NOW).notes;
-    one(&notes, &["node-4", "has left the cluster: stop it"]);
-    assert!(!notes[0].contains("cluster join"));
+    assert_warning(&notes, Code::NodeRemoved, &["node-4"], &[]);
+    assert!(!notes[0].message.contains("cluster join"));
     // A copy of a node is a problem.
     status.non_members[0].is_copy = true;
     let overview = Overview::new(&status, &layout(3), NOW);
-    assert_eq!(overview.notes, Vec::<String>::new());
-    one(
+    assert_eq!(overview.notes, []);
+    assert_warning(
         &overview.warnings,
-        &["files of node-4, at 10.0.0.4:7400", "Stop it"],
+        Code::DuplicateNode,
+        &["node-4"],
+        &["10.0.0.4:7400"],
     );
 }
 
@@ -297,71 +327,94 @@ fn an_unhealthy_node_is_named_once_whether_it_answers_or_not() {
                 node.unhealthy = unhealthy.clone();
             }
         });
-        one(&warnings, &["node-3 is unhealthy: it is slow."]);
+        assert_warning(&warnings, Code::NodeUnhealthy, &["node-3"], &["it is slow"]);
     }
 }
 
 #[test]
 fn a_broken_link_between_two_nodes_is_a_warning() {
     let warnings = warnings_of(|status| status.nodes[2].unreachable.push("node-2".into()));
-    one(&warnings, &["node-3 cannot reach node-2", "network"]);
+    assert_warning(&warnings, Code::PeerUnreachable, &["node-3"], &["node-2"]);
 }
 
 #[test]
 fn unready_nodes_full_disks_and_old_layouts_are_warnings() {
     let warnings = warnings_of(|status| status.nodes[0].not_ready = Some("closing".into()));
-    one(&warnings, &["node-1 is not ready: closing"]);
+    assert_warning(&warnings, Code::NodeNotReady, &["node-1"], &["closing"]);
     let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 5);
-    one(&warnings, &["node-1", "nearly full", "5 bytes"]);
+    assert_warning(&warnings, Code::DiskSpaceLow, &["node-1"], &["5 bytes"]);
     let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 0);
-    assert_eq!(warnings, Vec::<String>::new(), "0 is unknown");
+    assert_eq!(warnings, [], "0 is unknown");
     let refuses = |status: &mut ClusterStatus| status.nodes[0].disk_reserve_bytes = 2_000;
-    one(
+    assert_warning(
         &warnings_of(refuses),
-        &["node-1", "forwards puts", "reads and deletes go on"],
+        Code::DiskFull,
+        &["node-1"],
+        &["2000"],
     );
     let waits = |status: &mut ClusterStatus| status.nodes[1].disk_backlog_bytes = 100 << 20;
-    one(&warnings_of(waits), &["node-2's disk is slow", "100 MiB"]);
+    assert_warning(
+        &warnings_of(waits),
+        Code::DiskSlow,
+        &["node-2"],
+        &["100 MiB"],
+    );
     let another = |layout_s| {
         warnings_of(|status| {
             status.nodes[2].layout_version = 2;
             status.nodes[2].layout_s = layout_s;
         })
     };
-    assert_eq!(
-        another(3),
-        Vec::<String>::new(),
-        "a layout of a few seconds is no warning"
-    );
+    assert_eq!(another(3), [], "a layout of a few seconds is no warning");
     let warnings = another(60);
     assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert!(warnings[1].starts_with("node-2 has layout version 1, and node-3 has had 2 for 1m"));
+    assert_warning(
+        &warnings[1..],
+        Code::LayoutOutdated,
+        &["node-2"],
+        &["version 1", "version 2 for 1m"],
+    );
 }
 
 #[test]
 fn lost_state_and_corruption_are_warnings() {
     let warnings = warnings_of(|status| status.nodes[1].maintenance.recovering = 7);
-    one(&warnings, &["node-2 has lost state", "7 partitions"]);
+    assert_warning(
+        &warnings,
+        Code::NodeRecovering,
+        &["node-2"],
+        &["7 partitions"],
+    );
     let warnings = warnings_of(|status| status.nodes[1].maintenance.corrupt_keys = 3);
-    one(&warnings, &["node-2", "3 corrupt records", "disk"]);
+    assert_warning(&warnings, Code::CorruptRecords, &["node-2"], &["3 corrupt"]);
     let unverified = |uptime_s| {
         warnings_of(|status| {
             status.nodes[2].maintenance.state = quorate_protocol::LifecycleState::Verifying;
             status.nodes[2].uptime_s = uptime_s;
         })
     };
-    assert_eq!(unverified(2), Vec::<String>::new());
-    one(&unverified(60), &["node-3 is in the state verifying"]);
+    assert_eq!(unverified(2), []);
+    assert_warning(
+        &unverified(60),
+        Code::NodeInactive,
+        &["node-3"],
+        &["verifying"],
+    );
 }
 
 #[test]
 fn the_node_whose_secret_differs_is_named() {
     let warnings = warnings_of(|status| status.nodes[1].secret = 7);
-    one(&warnings, &["The `secret` of node-2 differs", "Copy"]);
+    assert_warning(&warnings, Code::SecretMismatch, &["node-2"], &[]);
     let mut two = well(2);
     two.nodes[0].secret = 7;
     let overview = Overview::new(&two, &layout(2), NOW);
-    one(&overview.warnings, &["files of node-1 and node-2 differ"]);
+    assert_warning(
+        &overview.warnings,
+        Code::SecretMismatch,
+        &["node-1", "node-2"],
+        &[],
+    );
 }
 
 #[test]
@@ -370,36 +423,49 @@ fn a_clock_fault_is_reported_once_with_its_consequences() {
         status.nodes[2].clock_s = NOW + 365 * 86_400;
         status.nodes[2].clock_fault = Some("node-3's clock is 365d ahead".into());
     });
-    one(
+    assert_warning(
         &warnings,
-        &["node-3's clock is 365d ahead. ", "NTP", "`lww`", "ttl"],
+        Code::ClockFault,
+        &["node-3"],
+        &["365d ahead", "`lww`"],
     );
 }
 
 #[test]
 fn a_clock_an_hour_off_is_named_with_the_remedy() {
     let warnings = warnings_of(|status| status.nodes[1].clock_s = NOW - 3_600);
-    one(&warnings, &["node-2's clock is 1h behind", "`lww`", "NTP"]);
+    assert_warning(
+        &warnings,
+        Code::ClockSkew,
+        &["node-2"],
+        &["1h behind", "NTP"],
+    );
     let warnings = warnings_of(|status| status.nodes[1].clock_s = NOW + 3_725);
-    one(&warnings, &["node-2's clock is 1h2m ahead"]);
+    assert_warning(&warnings, Code::ClockSkew, &["node-2"], &["1h2m ahead"]);
     let warnings = warnings_of(|status| status.nodes[1].clock_s = 0);
-    assert_eq!(warnings, Vec::<String>::new(), "0 is unknown");
+    assert_eq!(warnings, [], "0 is unknown");
     // Two nodes, and a caller whose clock agrees with one of them.
     let mut two = well(2);
     two.nodes[0].clock_s = NOW - 3_600;
-    one(
+    assert_warning(
         &Overview::new(&two, &layout(2), NOW).warnings,
-        &["node-1's clock is 1h behind"],
+        Code::ClockSkew,
+        &["node-1"],
+        &["1h behind"],
     );
-    one(
+    assert_warning(
         &Overview::new(&two, &layout(2), 0).warnings,
-        &["node-1 and node-2", "apart"],
+        Code::ClockSkew,
+        &["node-1", "node-2"],
+        &[],
     );
     let mut single = well(1);
     single.nodes[0].clock_s = NOW - 3_600;
-    one(
+    assert_warning(
         &Overview::new(&single, &layout(1), NOW).warnings,
-        &["node-1 and this machine", "1h"],
+        Code::ClockSkew,
+        &["node-1"],
+        &["this machine", "1h"],
     );
 }
 
@@ -415,11 +481,18 @@ fn a_node_that_sheds_is_named_with_its_busiest_client() {
             });
         })
     };
-    one(
+    assert_warning(
         &sheds(Some("shop")),
-        &["node-2 is overloaded", "1234 requests", "'shop' takes 87 %"],
+        Code::NodeOverloaded,
+        &["node-2"],
+        &["1234 requests", "'shop'", "87%"],
     );
-    one(&sheds(None), &["without a credential takes 87 %"]);
+    assert_warning(
+        &sheds(None),
+        Code::NodeOverloaded,
+        &["node-2"],
+        &["anonymous", "87%"],
+    );
 }
 
 #[test]
@@ -433,9 +506,11 @@ fn deferred_work_that_runs_despite_an_overload_is_a_warning_of_its_own() {
             });
         })
     };
-    one(
+    assert_warning(
         &runs_deferred_work(0),
-        &["node-3 is overloaded", "deferred work", "add nodes"],
+        Code::MaintenanceOverdue,
+        &["node-3"],
+        &[],
     );
     assert_eq!(runs_deferred_work(5).len(), 2);
 }

@@ -129,7 +129,7 @@ fn a_copy_of_a_node_is_refused_while_the_node_runs() {
     until("the status to name the copy", || {
         let told = ask("GET", &status, &[], "");
         told.body
-            .contains("A second process runs with the files of node-3")
+            .contains(r#""duplicate_node","severity":"warning","nodes":["node-3"]"#)
     });
     copy.stop().unwrap();
 }

@@ -76,6 +76,10 @@ fn every_node_reports_the_status_of_all_nodes() {
     let warnings = overview["warnings"].as_array().unwrap();
     // Requests and layout changes fail, and each node has a problem.
     assert_eq!(warnings.len(), 5, "{warnings:?}");
+    assert_eq!(warnings[0]["code"], "quorum_unavailable");
+    assert_eq!(warnings[0]["severity"], "critical");
+    assert_eq!(warnings[2]["code"], "node_not_ready");
+    assert_eq!(warnings[2]["nodes"][0], "node-1");
     let availability = &overview["availability"];
     assert_eq!(
         availability["outages"][0]["failing_writes"],
@@ -121,7 +125,10 @@ fn a_node_with_a_nearly_full_disk_refuses_only_new_values() {
         200
     );
     let overview = ask("GET", &format!("http://{http}/v1/cluster"), &[], "");
-    assert!(overview.body.contains("nearly full"), "{overview:?}");
+    assert!(
+        overview.body.contains(r#""code":"disk_full""#),
+        "{overview:?}"
+    );
     assert_eq!(
         scrape_at(http).value("quorate_disk_full_refusals_total"),
         Some(1.0)

@@ -41,7 +41,8 @@ pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Fa
     let status = client.status().await.map_err(Failure::new)?;
     let missing = missing_nodes(&known.live, &apply, &status);
     if !missing.is_empty() {
-        return Err(Failure::new(missing.join(" ")));
+        let messages = Vec::from_iter(missing.into_iter().map(|warning| warning.message));
+        return Err(Failure::new(messages.join(" ")));
     }
     client.apply_layout(apply).await.map_err(Failure::new)?;
     Ok(())

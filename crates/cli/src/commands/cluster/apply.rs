@@ -82,9 +82,10 @@ impl Apply {
                 ));
             }
             if !self.force && !planned.obstacles.is_empty() {
+                let obstacles = Vec::from_iter(planned.obstacles.iter().map(ToString::to_string));
                 return Err(Failure::new(format!(
-                    "the change could not finish: {} Fix that, or use --force",
-                    planned.obstacles.join(" ")
+                    "the layout change would stall:\n{}\nResolve these warnings, or use --force",
+                    obstacles.join("\n")
                 )));
             }
             let mut to_drop: &[String] = &[];

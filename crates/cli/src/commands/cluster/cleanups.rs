@@ -4,16 +4,17 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
+use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Layout, NodeId, Partition};
 
-/// One sentence for each node that gains vnodes in `next` while it deletes others, or is about to.
+/// One warning for each node that gains vnodes in `next` while it deletes others, or is about to.
 /// Such a node counts if it joins, or if `next` alters a set. An alteration can give a partition
 /// back to a majority of its replicas at once.
 pub(super) fn unfinished_cleanups(
     known: &KnownLayouts,
     next: &Layout,
     status: &ClusterStatus,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let (oldest, current) = (&known.live.current, known.live.newest());
     let alters = current.altered_sets() != next.altered_sets();
     let gaining = gaining_nodes(known, current, next);
@@ -27,14 +28,18 @@ pub(super) fn unfinished_cleanups(
         (told.maintenance.to_drop > 0 || about_to_delete.contains(&id))
             && (joins || (alters && gaining.contains(&id)))
     });
-    let sentences = waiting.map(|told| {
-        format!(
-            "{} is still deleting data that an earlier change took from it: try again in a moment \
-             (quorate cluster progress).",
-            told.name
+    let warnings = waiting.map(|told| {
+        Warning::for_node(
+            WarningCode::CleanupPending,
+            &told.name,
+            format!(
+                "{} is still deleting data after an earlier layout change. Retry when `quorate \
+                 cluster progress` shows that it has finished.",
+                told.name
+            ),
         )
     });
-    sentences.collect()
+    warnings.collect()
 }
 
 /// The nodes that hold some vnode in `to`, but not in `from`.

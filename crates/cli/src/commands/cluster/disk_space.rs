@@ -1,23 +1,27 @@
 //! Compares the data that a plan copies with the free disk space of the nodes.
 
 use quorate_protocol::ClusterStatus;
-use quorate_report::PlannedNode;
+use quorate_report::{PlannedNode, Warning, WarningCode};
 
 use crate::output::human_bytes;
 
 /// Warns if the data that a node has to copy does not fit above its disk reserve.
-pub(super) fn too_little_space(node: &PlannedNode, status: &ClusterStatus) -> Option<String> {
+pub(super) fn too_little_space(node: &PlannedNode, status: &ClusterStatus) -> Option<Warning> {
     let reported = status.nodes.iter().find(|one| one.name == node.name)?;
     let reserve = reported.disk_reserve_bytes;
     let room = reported.disk_free_bytes.saturating_sub(reserve);
     // A node that does not know its free space reports no reserve.
     (reserve > 0 && node.bytes_gained > room).then(|| {
-        format!(
-            "{} has to copy about {}, but has {} free above its disk reserve: free some space \
-             first, or the node may refuse writes, and the change may wait.",
-            node.name,
-            human_bytes(node.bytes_gained),
-            human_bytes(room)
+        Warning::for_node(
+            WarningCode::InsufficientDiskSpace,
+            &node.name,
+            format!(
+                "Insufficient disk space on {}: about {} to copy, {} free above the disk reserve. \
+                 The node may reject writes and block the change. Free disk space first.",
+                node.name,
+                human_bytes(node.bytes_gained),
+                human_bytes(room)
+            ),
         )
     })
 }

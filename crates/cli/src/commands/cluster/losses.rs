@@ -7,7 +7,7 @@ use quorate_protocol::{
     ApplyLayout, ClusterStatus, Coverage, KnownLayouts, LayoutChange, LifecycleState,
     ProposedLayout, last_region_text,
 };
-use quorate_report::Machines;
+use quorate_report::{Machines, Warning, WarningCode};
 use quorate_ring::{Layout, Losses, NodeId};
 
 use crate::commands::bucket::all_buckets;
@@ -34,7 +34,7 @@ pub(super) fn losses(known: &KnownLayouts, apply: &ApplyLayout) -> Losses {
 /// The buckets that lose their last region with the next layout.
 #[derive(Default)]
 pub(super) struct BucketsLosingLastRegion {
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Warning>,
     /// The buckets that block the change, because their nodes are not dead.
     pub(super) leaving: Vec<String>,
 }
@@ -55,7 +55,7 @@ pub(super) async fn last_regions(
         layout: next.clone(),
         dead: apply.dead.clone(),
     }));
-    let (mut words, mut leaving) = (Vec::new(), Vec::new());
+    let (mut warnings, mut leaving) = (Vec::new(), Vec::new());
     for bucket in all_buckets(client).await? {
         let mut sets = known.sets.iter().map(|named| &named.set);
         let Some(set) = sets.find(|set| set.id() == bucket.replica_set_id) else {
@@ -65,24 +65,28 @@ pub(super) async fn last_regions(
         match then.coverage(set) {
             Coverage::LastRegionRetiring => leaving.push(name),
             Coverage::NoReplicas if live.coverage(set) != Coverage::NoReplicas => {
-                words.push(format!(
-                    "Bucket '{name}' loses all its data, because all nodes of its regions are dead."
+                warnings.push(Warning::new(
+                    WarningCode::BucketDataLoss,
+                    format!(
+                        "Bucket '{name}' will lose all its data: all nodes in its regions are \
+                             dead."
+                    ),
                 ))
             }
             Coverage::Covered | Coverage::NoReplicas => {}
         }
     }
     if !leaving.is_empty() {
-        words.push(format!(
-            "The change is refused, because {}. With --override-buckets --accept-loss, they are \
-             dropped, unless they are in the replica set default.",
-            last_region_text(&leaving)
+        warnings.push(Warning::new(
+            WarningCode::LastRegionLeaving,
+            format!(
+                "The change will be rejected: {}. --override-buckets --accept-loss drops them, \
+                 except in replica set default.",
+                last_region_text(&leaving)
+            ),
         ));
     }
-    Ok(BucketsLosingLastRegion {
-        warnings: words,
-        leaving,
-    })
+    Ok(BucketsLosingLastRegion { warnings, leaving })
 }
 
 /// Returns a warning if the removal of dead nodes has a majority only with unrecovered votes, which
@@ -91,7 +95,7 @@ pub(super) fn unrecovered_voters(
     current: &Layout,
     apply: &ApplyLayout,
     status: &ClusterStatus,
-) -> Option<String> {
+) -> Option<Warning> {
     let is_unrecovered = |id: NodeId| {
         let mut nodes = status.nodes.iter();
         nodes.any(|node| node.id == id.0 && node.maintenance.state != LifecycleState::Active)
@@ -104,12 +108,18 @@ pub(super) fn unrecovered_voters(
         return None;
     }
     let names = Vec::from_iter(unrecovered.iter().map(|node| node.name.as_str()));
-    Some(format!(
-        "Too few nodes can vote on the layout, because {} may have lost state. The change needs \
-         --accept-loss, which may discard an earlier layout change. Never start the dead nodes \
-         again.",
-        Machines::of(members).names(&names).join(", ")
-    ))
+    Some(
+        Warning::new(
+            WarningCode::ForcedLayoutChange,
+            format!(
+                "Too few nodes can vote on the layout: {} may have lost state. The change requires \
+                 --accept-loss, which may discard an earlier layout change. Never restart the dead \
+                 nodes.",
+                Machines::of(members).names(&names).join(", ")
+            ),
+        )
+        .with_nodes(&names),
+    )
 }
 
 /// Returns warnings about lost data, for the operator who is about to apply the layout.
@@ -117,29 +127,40 @@ pub(super) fn describe_losses(
     current: &Layout,
     apply: &ApplyLayout,
     losses: Losses,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let dead = apply.dead.iter().filter_map(|id| current.node(*id));
     let dead: Vec<&str> = dead.map(|spec| spec.name.as_str()).collect();
-    let dead = Machines::of(current.nodes()).names(&dead).join(", ");
-    let mut words = vec![if losses.is_none() {
-        format!("Without {dead}, no majority of the nodes is left to choose a layout.")
-    } else {
-        format!(
-            "Without {dead}, {losses} (the cluster has {} partitions).",
-            current.partitions()
-        )
-    }];
+    let names = Machines::of(current.nodes()).names(&dead).join(", ");
+    let (partitions, mut warnings) = (current.partitions(), Vec::new());
     if losses.gone > 0 {
-        words.push("Partitions without a replica lose all their data.".to_owned());
+        warnings.push(Warning::new(
+            WarningCode::PartitionDataLoss,
+            format!(
+                "Data loss: {} of {partitions} partitions lose all their replicas.",
+                losses.gone
+            ),
+        ));
     }
     if losses.uncertain > 0 {
-        words.push(
-            "Partitions without a majority may lose writes that were acknowledged.".to_owned(),
-        );
+        warnings.push(Warning::new(
+            WarningCode::PossibleWriteLoss,
+            format!(
+                "Acknowledged writes may be lost: {} of {partitions} partitions lose a majority of \
+                 their replicas.",
+                losses.uncertain
+            ),
+        ));
     }
-    words.push(format!(
-        "Before you apply this layout, recover as many of these nodes as possible. Afterwards, \
-         never start {dead} again: they may have writes, and a layout, that the others do not have."
-    ));
-    words
+    let quorum = if losses.is_none() {
+        "layout"
+    } else {
+        "replica"
+    };
+    let message = format!(
+        "The change requires --accept-loss: no {quorum} quorum without {names}. \
+                           Recover as many of these nodes as possible first. Never restart them \
+                           afterwards, because their data and layout may have diverged."
+    );
+    warnings.push(Warning::new(WarningCode::ForcedLayoutChange, message).with_nodes(&dead));
+    warnings
 }

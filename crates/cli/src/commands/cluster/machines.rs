@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use quorate_client::Client;
 use quorate_protocol::{KnownLayouts, LiveLayouts};
-use quorate_report::{Machines, StagedChange, group_in_order};
+use quorate_report::{Machines, StagedChange, Warning, WarningCode, group_in_order};
 use quorate_ring::NodeSpec;
 
 /// How long a node that is to join may take to answer.
@@ -43,13 +43,21 @@ pub(super) fn named_now<'a>(
     found
 }
 
-/// Probes nodes. Returns the names of the silent nodes, each with the reason.
-pub(super) async fn silent<'a>(
+/// Probes joining nodes, and returns a warning for each unreachable one.
+pub(super) async fn probe_joining<'a>(
     client: &Client,
     nodes: impl IntoIterator<Item = &'a NodeSpec>,
-) -> Vec<(&'a str, String)> {
+) -> Vec<Warning> {
     let probes = stream::iter(nodes).map(|node| async move {
-        Some((&*node.name, client.probe(node, PROBE_TIMEOUT).await.err()?))
+        let error = client.probe(node, PROBE_TIMEOUT).await.err()?;
+        Some(Warning::for_node(
+            WarningCode::JoiningNodeUnreachable,
+            &node.name,
+            format!(
+                "Joining node {} is unreachable: {error}. Start it before applying the change.",
+                node.name
+            ),
+        ))
     });
     let outcomes = probes.buffered(PROBES_MAX);
     outcomes.filter_map(std::future::ready).collect().await

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_protocol::{ApplyLayout, ClusterStatus, LiveLayouts, NamedSet};
-use quorate_report::{LayoutPlan, Machines, PlannedNode, apply_staged, group_in_order};
+use quorate_report::{
+    LayoutPlan, Machines, PlannedNode, Warning, WarningCode, apply_staged, group_in_order,
+};
 use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
@@ -14,7 +16,7 @@ use serde::Serialize;
 use super::cleanups::unfinished_cleanups;
 use super::disk_space::too_little_space;
 use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
-use super::machines::{describe, silent};
+use super::machines::{describe, probe_joining};
 use super::set_plan::{SetPlan, Transition, set_warnings, sets_text};
 use super::staged::{DirectChanges, Staged};
 use super::stranded::revert_stranded_sets;
@@ -28,8 +30,8 @@ use crate::runtime;
 /// Show the staged changes, and how much data they would move
 ///
 /// The plan lists each replica set whose n, regions or home region change, with all its buckets.
-/// Problems are on lines that begin with `!`. If machines have several nodes, the problems come
-/// first, and the table has a line for each machine. This command changes nothing.
+/// Warnings are printed as `severity[code]: message`. If machines have several nodes, the warnings
+/// come first, and the table has one line per machine. This command changes nothing.
 #[derive(clap::Args)]
 pub(crate) struct Plan {
     /// Show a line for each node, even if machines have several nodes
@@ -73,14 +75,14 @@ pub(super) struct StagedPlan {
     partitions_gone: u32,
     partitions_uncertain: u32,
     /// All warnings about the change.
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     /// The warnings about replica sets. They are the first of all warnings, and `apply` repeats
     /// them.
     #[serde(skip)]
-    pub(super) set_warnings: Vec<String>,
+    pub(super) set_warnings: Vec<Warning>,
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
-    pub(super) obstacles: Vec<String>,
+    pub(super) obstacles: Vec<Warning>,
     /// The buckets that block the change, because they lose their last region.
     #[serde(skip)]
     pub(super) leaving_buckets: Vec<String>,
@@ -121,16 +123,20 @@ pub(super) async fn planned(
     let (mut warnings, mut obstacles) = (Vec::new(), Vec::new());
     let current = known.live.newest().clone();
     if !known.live.changes.is_empty() {
-        warnings.push(format!(
-            "The change to layout version {} is in progress: this one replaces it (quorate cluster \
-             progress shows its state).",
-            current.version()
+        warnings.push(Warning::new(
+            WarningCode::LayoutChangeInProgress,
+            format!(
+                "Layout change to version {} in progress; this change will replace it. Run \
+                 `quorate cluster progress` for details.",
+                current.version()
+            ),
         ));
     }
     if known.live.throttle.is_paused() {
-        warnings.push(
-            "Bootstrapping is paused: the change waits until quorate cluster resume.".to_owned(),
-        );
+        warnings.push(Warning::new(
+            WarningCode::BootstrapPaused,
+            "Bootstrap is paused, so the change will wait. Run `quorate cluster resume`.",
+        ));
     }
     staged.check_sets_exist(&known.sets)?;
     let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
@@ -142,7 +148,7 @@ pub(super) async fn planned(
              `quorate cluster revert`"
         ))
     })?;
-    warnings.extend(find_warnings(&current, &next, &apply));
+    warnings.extend(node_warnings(&current, &next, &apply));
     warnings.extend(region_warnings(&current, &next, &known.sets));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
     warnings.extend(too_few_partitions(&effect.nodes, next.partitions()));
@@ -170,21 +176,21 @@ pub(super) async fn planned(
     for node in joining.clone() {
         enrollment::check_can_join(client, &known, node).await?;
     }
-    for (name, why) in silent(client, joining).await {
-        obstacles.push(format!(
-            "{name} does not answer ({why}): start it first, or the change waits for it."
-        ));
-    }
+    obstacles.extend(probe_joining(client, joining).await);
     for spec in next.nodes() {
         let others = next.nodes().iter().filter(|n| n.id != spec.id);
         if current.node(spec.id).is_none()
             && is_loopback(&spec.quic)
             && others.clone().any(|n| !is_loopback(&n.quic))
         {
-            obstacles.push(format!(
-                "{} has the address {}, which other machines cannot reach: admit the node again \
-                 with --host.",
-                spec.name, spec.quic
+            obstacles.push(Warning::for_node(
+                WarningCode::LoopbackAddress,
+                &spec.name,
+                format!(
+                    "{} has a loopback address: other machines cannot reach {}. Enroll it again \
+                     with --host.",
+                    spec.name, spec.quic
+                ),
             ));
         }
     }
@@ -218,10 +224,10 @@ pub(super) async fn planned(
         ),
         is_direct: !direct.describe().is_empty(),
         plan,
-        obstacles: machines.group(&obstacles),
+        obstacles: Warning::group_by_machine(&obstacles, &machines),
         partitions_gone: losses.gone,
         partitions_uncertain: losses.uncertain,
-        warnings: machines.group(&warnings),
+        warnings: Warning::group_by_machine(&warnings, &machines),
         set_warnings,
         effect,
         replica_sets,
@@ -250,32 +256,40 @@ pub(super) fn missing_nodes(
     live: &LiveLayouts,
     apply: &ApplyLayout,
     status: &ClusterStatus,
-) -> Vec<String> {
-    let mut words = Vec::new();
+) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     let answers = |id: NodeId| status.nodes.iter().any(|node| node.id == id.0);
     let all = live.all().flat_map(Layout::nodes).map(|spec| spec.id);
     let all: BTreeSet<NodeId> = all.filter(|id| !live.is_dead(*id)).collect();
     for spec in all.into_iter().filter_map(|id| live.node(id)) {
         if !answers(spec.id) && !apply.dead.contains(&spec.id) {
-            words.push(format!(
-                "{} does not answer: the change waits until it is back, because its data has to be \
-                 read. If it is permanently lost, stage it with --dead.",
-                spec.name
+            warnings.push(Warning::for_node(
+                WarningCode::NodeDown,
+                &spec.name,
+                format!(
+                    "{} is not responding: the change needs its data and will wait for it. If it \
+                     is permanently lost, stage it with --dead.",
+                    spec.name
+                ),
             ));
         }
         if answers(spec.id) && apply.dead.contains(&spec.id) {
-            words.push(format!(
-                "{} is staged as dead, but it answers: stage it without --dead, so that data that \
-                 only it has is kept.",
-                spec.name
+            warnings.push(Warning::for_node(
+                WarningCode::DeadNodeReachable,
+                &spec.name,
+                format!(
+                    "{} is staged as dead but is reachable. Stage it without --dead to preserve \
+                     its unreplicated data.",
+                    spec.name
+                ),
             ));
         }
     }
-    words
+    warnings
 }
 
 /// Warns if one partition is more than a tenth of the data of some node.
-fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<String> {
+fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<Warning> {
     let holding = nodes.iter().filter(|node| node.partitions_then > 0);
     let regions: BTreeSet<&String> = holding.map(|node| &node.region).collect();
     let node = nodes
@@ -283,23 +297,31 @@ fn too_few_partitions(nodes: &[PlannedNode], partitions: u16) -> Option<String> 
         .filter(|node| node.weight > 0 && regions.contains(&node.region))
         .min_by_key(|node| node.partitions_then)?;
     (node.partitions_then < u32::from(partitions).min(10)).then(|| {
-        format!(
-            "{} will hold only {} of {partitions} partitions, so shares may be off by more than \
-             10 %. To get more, restore a backup into a new cluster (quorate init --partitions).",
-            node.name, node.partitions_then
+        Warning::for_node(
+            WarningCode::TooFewPartitions,
+            &node.name,
+            format!(
+                "Too few partitions: {} will own {} of {partitions}, so the imbalance may exceed \
+                 10%. Restore a backup into a new cluster with more (`quorate init --partitions`).",
+                node.name, node.partitions_then
+            ),
         )
     })
 }
 
-fn find_warnings(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<String> {
-    let mut words = Vec::new();
+fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     for spec in &apply.nodes {
         if let Some(old) = current.node(spec.id)
             && old.region != spec.region
         {
-            words.push(format!(
-                "{} moves to another region, and so does all of its data.",
-                spec.name
+            warnings.push(Warning::for_node(
+                WarningCode::NodeChangesRegion,
+                &spec.name,
+                format!(
+                    "{} moves to another region, along with all its data.",
+                    spec.name
+                ),
             ));
         }
     }
@@ -312,14 +334,18 @@ fn find_warnings(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<St
         });
         if let Some(other) = other {
             let (name, machine) = (&node.name, other.machine_name());
-            words.push(format!(
-                "{name} has the same host as {}, and both may store copies of the same keys. If \
-                 they run on the same machine, create {name} again with --machine {machine}.",
-                other.name
+            warnings.push(Warning::for_node(
+                WarningCode::SharedHost,
+                name,
+                format!(
+                    "{name} shares a host with {}: both may store replicas of the same keys. If \
+                     they run on one machine, enroll {name} again with --machine {machine}.",
+                    other.name
+                ),
             ));
         }
     }
-    words
+    warnings
 }
 
 /// The name and `n` of each replica set that has copies in a region.
@@ -335,8 +361,8 @@ fn sets_in<'a>(region: &str, layout: &Layout, sets: &'a [NamedSet]) -> Vec<(&'a 
 }
 
 /// Warns about regions that have fewer machines than the `n` of a replica set.
-fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<String> {
-    let mut words = Vec::new();
+fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     for region in next.regions() {
         let count = next.machines(region);
         let here = sets_in(region, next, sets);
@@ -344,48 +370,57 @@ fn too_few_machines(next: &Layout, sets: &[NamedSet]) -> Vec<String> {
         let short = Vec::from_iter(short.map(|(name, n)| format!("{name} (n={n})")));
         if !short.is_empty() {
             let (machines, copies) = if count == 1 {
-                ("machine", "copy")
+                ("machine", "replica")
             } else {
-                ("machines", "copies")
+                ("machines", "replicas")
             };
-            words.push(format!(
-                "Region {region} will have {count} {machines}, and so only {count} {copies} of {}.",
-                sets_text(&short)
+            warnings.push(Warning::new(
+                WarningCode::TooFewMachines,
+                format!(
+                    "Region {region} will have {count} {machines}, and therefore only {count} \
+                     {copies} of {}.",
+                    sets_text(&short)
+                ),
             ));
         }
     }
-    words
+    warnings
 }
 
 /// Warns about regions that have too few zones for their copies, or no data, or no nodes.
-fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<String> {
-    let mut words = Vec::new();
+fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedSet]) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     for region in next.regions() {
         let nodes = next.nodes().iter().filter(|n| n.region == region);
         let zones: BTreeSet<&str> = nodes.map(|n| n.zone.as_str()).collect();
         let here = sets_in(region, next, sets);
         let Some((name, copies)) = here.into_iter().max_by_key(|(_, n)| *n) else {
-            words.push(format!(
-                "Region {region} gets no data, because no replica set has copies there."
+            warnings.push(Warning::new(
+                WarningCode::RegionUnused,
+                format!("Region {region} will store no data: no replica set replicates to it."),
             ));
             continue;
         };
         if zones.len() < copies && copies <= next.machines(region) {
-            words.push(format!(
-                "Region {region} will have {} zones, but replica set {name} has {copies} copies in \
-                 each region: two of them are in one zone.",
-                zones.len()
+            warnings.push(Warning::new(
+                WarningCode::TooFewZones,
+                format!(
+                    "Too few zones in region {region}: {} for replica set {name} with n={copies}. \
+                     Some replicas will share a zone.",
+                    zones.len()
+                ),
             ));
         }
     }
     for region in current.regions() {
         if !next.regions().any(|r| r == region) {
-            words.push(format!(
-                "Region {region} will have no nodes. Its clients must use another region."
+            warnings.push(Warning::new(
+                WarningCode::RegionRemoved,
+                format!("Region {region} will have no nodes. Move its clients to another region."),
             ));
         }
     }
-    words
+    warnings
 }
 
 /// The effect on each node, or the sums for each machine.

@@ -75,6 +75,7 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         table.add_row(row);
     }
     output::lines(&table.trim_fmt())?;
+    output::warnings(&progress.stalls())?;
     show_erasures(progress)?;
     let silent = progress.waits_for();
     if silent.len() > 1 {
@@ -104,7 +105,11 @@ fn show_erasures(progress: &LayoutProgress) -> Result<(), Failure> {
 fn describe_wait(progress: &LayoutProgress) -> String {
     let mut erasures = progress.erasures.iter().zip(progress.describe_erasures());
     let unfinished = erasures.find(|(erasure, _)| !erasure.free);
-    unfinished.map_or_else(|| progress.describe(), |(_, line)| line)
+    match (unfinished, progress.stalls().first()) {
+        (Some((_, line)), _) => line,
+        (None, Some(stall)) => format!("{}. {}", progress.describe(), stall.message),
+        (None, None) => progress.describe(),
+    }
 }
 
 /// The rows of the table. A machine has one row, unless its nodes have different parts in the

@@ -1,7 +1,7 @@
 //! What a layout change does to replica sets and their buckets.
 
 use quorate_protocol::{BucketDescription, ClusterStatus, KnownLayouts, NamedSet, Quorum};
-use quorate_report::{SetMoves, group_in_order};
+use quorate_report::{SetMoves, Warning, WarningCode, group_in_order};
 use quorate_ring::{Alteration, DEFAULT_SET_NAME, Layout, Partition, ReplicaSet};
 use serde::Serialize;
 
@@ -25,10 +25,10 @@ pub(super) struct SetPlan {
     bytes_freed: u64,
     /// The warnings about data residency: which regions get the data of this set, or erase it.
     #[serde(skip)]
-    residency: Vec<String>,
+    residency: Vec<Warning>,
     /// The other warnings about this set.
     #[serde(skip)]
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl Transition<'_> {
@@ -68,7 +68,10 @@ impl Transition<'_> {
         if self.is_altered(&named.set)
             && let Some(why) = impossible_quorum(&named.set, self.next, buckets)
         {
-            warnings.push(format!("A quorum exceeds the replica count: {why}."));
+            warnings.push(Warning::new(
+                WarningCode::QuorumExceedsReplicas,
+                format!("Quorum exceeds the replica count: {why}."),
+            ));
         }
         warnings.extend(buckets.iter().filter_map(|one| plan.lost_overlap(one)));
         warnings.extend(plan.single_copy());
@@ -111,7 +114,7 @@ impl SetPlan {
     }
 
     /// Warns if the read and write quorums of a bucket overlap now, and not after the change.
-    fn lost_overlap(&self, bucket: &BucketDescription) -> Option<String> {
+    fn lost_overlap(&self, bucket: &BucketDescription) -> Option<Warning> {
         let (r, w): (Quorum, Quorum) = (bucket.r.parse().ok()?, bucket.w.parse().ok()?);
         let (before, after) = (&self.before.copies, &self.after.copies);
         // `last_regions` warns about a set without copies.
@@ -124,121 +127,141 @@ impl SetPlan {
             Quorum::Local
         };
         (bucket.replica_set_id == self.after.id && is_lost && !is_local).then(|| {
-            format!(
-                "Bucket '{name}' has r={r} and w={w}, and will have {} copies: r + w > n no longer \
-                 holds, so a read can miss an acknowledged write. To prevent that: quorate bucket \
-                 update {name} --r {remedy} --w {remedy}",
-                self.after.copies.total(),
-                name = bucket.name
+            Warning::new(
+                WarningCode::QuorumOverlapLost,
+                format!(
+                    "Quorums will no longer overlap in bucket '{name}': r={r}, w={w}, {} replicas. \
+                     Reads may miss acknowledged writes. Run `quorate bucket update {name} --r \
+                     {remedy} --w {remedy}`.",
+                    self.after.copies.total(),
+                    name = bucket.name
+                ),
             )
         })
     }
 
     /// Warns if the set goes down to one copy in total.
-    fn single_copy(&self) -> Option<String> {
+    fn single_copy(&self) -> Option<Warning> {
         let locks = if self.after.consistency.is_linearizable() {
-            ", and a lock can then be won twice"
+            " and may grant a lock twice"
         } else {
             ""
         };
         (self.before.copies.total() > 1 && self.after.copies.total() == 1).then(|| {
-            format!(
-                "Replica set {} will have only one copy: one lost disk loses data{locks}.",
-                self.after.name
+            Warning::new(
+                WarningCode::SingleReplica,
+                format!(
+                    "Replica set {} will have a single replica: one disk failure loses \
+                     data{locks}.",
+                    self.after.name
+                ),
             )
         })
     }
 
     /// Says what goes to each region that the set gains.
-    fn added_regions(&self, next: &Layout, moves: &SetMoves) -> Vec<String> {
-        let (name, mut words) = (&self.after.name, Vec::new());
+    fn added_regions(&self, next: &Layout, moves: &SetMoves) -> Vec<Warning> {
+        let (name, mut warnings) = (&self.after.name, Vec::new());
         let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
         for region in after.iter().filter(|region| !before.contains(region)) {
             let nodes = next.nodes().iter().filter(|node| node.region == *region);
             let bytes: u64 = nodes.map(|node| moves.bytes_gained_by(node.id)).sum();
-            words.push(format!(
-                "Region {region} gets about {} of replica set {name}, with the buckets: {}.",
+            let mut message = format!(
+                "Replica set {name} will be copied to region {region}: about {} (buckets: {}).",
                 human_bytes(bytes),
                 self.buckets_text()
-            ));
+            );
             let mut others = after.clone();
             others.retain(|other| other != region);
             // Otherwise the operator has asked for this region.
             if self.before.replication.covers(region) && !others.is_empty() {
-                words.push(format!(
-                    "To keep replica set {name} out of region {region}: quorate replica-set alter \
-                     {name} --regions {}",
+                message += &format!(
+                    " To exclude this region, run `quorate replica-set alter {name} --regions {}`.",
                     others.join(",")
-                ));
+                );
             }
+            warnings.push(Warning::new(WarningCode::ReplicationRegionAdded, message));
         }
-        words
+        warnings
     }
 
     /// What an added region means for clients. Each text follows the words "In replica set NAME,".
-    fn effects_on_clients(&self) -> Vec<String> {
+    fn effects_on_clients(&self) -> Vec<(WarningCode, String)> {
         let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
         if after.len() < 2 || after.iter().all(|region| before.contains(region)) {
             return Vec::new();
         }
-        let mut words = vec![format!(
-            "quorum will mean {} copies, across the regions {}.",
+        let quorum = format!(
+            "quorum will require {} replicas across regions {}.",
             self.after.copies.quorum_text(),
             after.join(", ")
-        )];
+        );
+        let mut effects = vec![(WarningCode::CrossRegionQuorum, quorum)];
         if !self.after.consistency.is_linearizable() {
-            let reads = "a read with local_quorum can miss the latest writes of another region. \
-                         To prevent that, write with each_quorum, or read and write with quorum.";
-            let locks = "Redis locks and INCR will hold only in each region, and not in the whole \
-                         cluster.";
-            words.extend([reads, locks].map(str::to_owned));
+            let reads = "local_quorum reads may miss recent writes from other regions. Write with \
+                         each_quorum, or read and write with quorum.";
+            let locks = "Redis locks and INCR will be atomic only within a region.";
+            effects.push((WarningCode::StaleLocalReads, reads.to_owned()));
+            effects.push((WarningCode::RegionalAtomicity, locks.to_owned()));
         }
-        words
+        effects
     }
 
     /// Names each region that leaves the set, but stays in the cluster.
-    fn removed_regions(&self, next: &Layout) -> Vec<String> {
+    fn removed_regions(&self, next: &Layout) -> Vec<Warning> {
         let mut regions = self.before.copies.regions();
         regions.retain(|r| next.machines(r) > 0 && !self.after.replication.covers(r));
         let name = &self.after.name;
         let say = |region: &str| {
-            format!("Region {region} leaves replica set {name}, and its nodes erase that data.")
+            Warning::new(
+                WarningCode::ReplicationRegionRemoved,
+                format!("Region {region} leaves replica set {name} and will purge its data."),
+            )
         };
         regions.into_iter().map(say).collect()
     }
 
-    fn moved_home(&self) -> Option<String> {
+    fn moved_home(&self) -> Option<Warning> {
         let from = self.before.replication.home.as_ref()?;
         let to = self.after.replication.home.as_ref()?;
         (from != to).then(|| {
-            format!(
-                "The home region of replica set {} moves from {from} to {to}, and its write owners \
-                 move with it.",
-                self.after.name
+            Warning::new(
+                WarningCode::HomeRegionChanged,
+                format!(
+                    "The home region and write owners of replica set {} move from {from} to {to}.",
+                    self.after.name
+                ),
             )
         })
     }
 
     /// Warns if a linearizable set has several regions, but does not survive the loss of each.
-    fn needed_regions(&self) -> Option<String> {
+    fn needed_regions(&self) -> Option<Warning> {
         let (name, text) = (&self.after.name, self.after.copies.needed_regions_text()?);
         let is_linearizable = self.after.consistency.is_linearizable();
-        is_linearizable
-            .then(|| format!("The linearizable replica set {name} will be unavailable {text}."))
+        is_linearizable.then(|| {
+            Warning::new(
+                WarningCode::RegionRequired,
+                format!("Linearizable replica set {name} will be unavailable {text}."),
+            )
+        })
     }
 
     /// Warns if the set keeps none of its regions, so that joint quorums span the old and new ones.
-    fn joint_quorums(&self, next: &Layout) -> Option<String> {
+    fn joint_quorums(&self, next: &Layout) -> Option<Warning> {
         let (before, after) = (self.before.copies.regions(), self.after.copies.regions());
         // Skip the warning if all old regions leave the cluster, because their nodes may be dead.
         let moves = before.iter().any(|region| next.machines(region) > 0) && !after.is_empty();
         (moves && before.iter().all(|region| !after.contains(region))).then(|| {
-            format!(
-                "Until the change completes, writes to replica set {} need quorums in both the old \
-                 regions ({}) and the new regions ({}).",
-                self.after.name,
-                before.join(","),
-                after.join(",")
+            Warning::new(
+                WarningCode::JointQuorums,
+                format!(
+                    "Writes to replica set {} require quorums in both the old regions ({}) and the \
+                     new regions ({}) until the change completes.",
+                    self.after.name,
+                    before.join(","),
+                    after.join(",")
+                ),
             )
         })
     }
@@ -246,20 +269,22 @@ impl SetPlan {
 
 /// The warnings about all sets. Those about data residency come first, and sets with the same
 /// effect on clients share a line.
-pub(super) fn set_warnings(plans: &[SetPlan]) -> Vec<String> {
-    let mut words = Vec::from_iter(plans.iter().flat_map(|plan| plan.residency.clone()));
-    words.extend(plans.iter().flat_map(|plan| plan.warnings.clone()));
-    let mut effects: Vec<(String, String)> = Vec::new();
+pub(super) fn set_warnings(plans: &[SetPlan]) -> Vec<Warning> {
+    let mut warnings = Vec::from_iter(plans.iter().flat_map(|plan| plan.residency.clone()));
+    warnings.extend(plans.iter().flat_map(|plan| plan.warnings.clone()));
+    let mut effects = Vec::new();
     for plan in plans {
-        for text in plan.effects_on_clients() {
-            effects.push((plan.after.name.clone(), text));
+        for effect in plan.effects_on_clients() {
+            effects.push((plan.after.name.clone(), effect));
         }
     }
-    for group in group_in_order(&effects, |(_, text)| text.clone()) {
+    for group in group_in_order(&effects, |(_, effect)| effect.clone()) {
         let names = Vec::from_iter(group.iter().map(|(name, _)| name.clone()));
-        words.push(format!("In {}, {}", sets_text(&names), group[0].1));
+        let (code, text) = &group[0].1;
+        let message = format!("In {}, {text}", sets_text(&names));
+        warnings.push(Warning::new(*code, message));
     }
-    words
+    warnings
 }
 
 /// Names sets in a sentence: `replica set a`, or `replica sets a, b and c`.
@@ -384,7 +409,8 @@ pub(super) mod tests {
         };
         let plan = transition.plan(transition.changed_sets()[0], &buckets);
         let lines = plan.lines().join("\n");
-        [lines, set_warnings(&[plan]).join("\n")].join("\n")
+        let warnings = Vec::from_iter(set_warnings(&[plan]).iter().map(Warning::to_string));
+        [lines, warnings.join("\n")].join("\n")
     }
 
     #[track_caller]
@@ -397,13 +423,13 @@ pub(super) mod tests {
     #[test]
     fn the_plan_says_what_an_added_region_means() {
         let parts = [
-            "Region us gets about 3.00 MiB of replica set shop, with the buckets: orders.",
-            "quorate replica-set alter shop --regions eu\n",
-            "4 of 6 copies, across the regions eu, us.",
-            "Redis locks and INCR",
-            "r + w > n no longer holds",
+            "region us: about 3.00 MiB (buckets: orders)",
+            "`quorate replica-set alter shop --regions eu`",
+            "4 of 6 replicas across regions eu, us.",
+            "[regional_atomicity]",
+            "[quorum_overlap_lost]",
             "quorate bucket update orders --r quorum --w quorum",
-            "In replica set shop, a read with local_quorum can miss",
+            "[stale_local_reads]: In replica set shop,",
             "n=3 in eu (all regions, home eu) -> n=3 in eu,us (all regions, home eu)",
         ];
         assert_says(&plan_text(shop(3), None), &parts);
@@ -416,7 +442,8 @@ pub(super) mod tests {
         let parts = [
             "n=3 in eu (all regions, home eu) -> n=1 in eu (home eu)",
             "0 B to copy, and 2.00 MiB to free",
-            "A quorum exceeds the replica count: bucket 'orders' has r=2",
+            "[quorum_exceeds_replicas]",
+            "bucket 'orders' has r=2",
         ];
         let text = plan_text(shop(3), Some(to(1, &["eu"], "eu")));
         assert_says(&text, &parts);
@@ -428,13 +455,21 @@ pub(super) mod tests {
         let mut named = shop(3);
         named.set.is_linearizable = true;
         let text = plan_text(named, Some(to(3, &["eu", "us"], "us")));
-        assert_says(&text, &["moves from eu to us", "without region eu or us"]);
+        assert_says(
+            &text,
+            &[
+                "[home_region_changed]",
+                "from eu to us",
+                "without region eu or us",
+            ],
+        );
         assert!(!text.contains("Redis"), "{text}");
-        assert!(!text.contains("Until the change completes"), "{text}");
+        assert!(!text.contains("[joint_quorums]"), "{text}");
         let moved = plan_text(shop(3), Some(to(3, &["us"], "us")));
         let parts = [
             "Region eu leaves replica set shop",
-            "both the old regions (eu) and the new regions (us).",
+            "[joint_quorums]",
+            "old regions (eu) and the new regions (us)",
         ];
         assert_says(&moved, &parts);
     }
@@ -443,12 +478,12 @@ pub(super) mod tests {
     fn the_plan_warns_of_a_single_copy() {
         let mut named = shop(3);
         let text = plan_text(named.clone(), Some(to(1, &["eu"], "eu")));
-        assert_says(&text, &["only one copy: one lost disk loses data."]);
+        assert_says(&text, &["[single_replica]", "loses data."]);
         let text = plan_text(named.clone(), Some(to(1, &["eu", "us"], "eu")));
-        assert!(!text.contains("only one copy"), "{text}");
+        assert!(!text.contains("[single_replica]"), "{text}");
         named.set.is_linearizable = true;
         let text = plan_text(named, Some(to(1, &["eu"], "eu")));
-        assert_says(&text, &["a lock can then be won twice"]);
+        assert_says(&text, &["lock twice"]);
     }
 
     #[test]

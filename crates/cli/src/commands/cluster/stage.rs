@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use quorate_client::Client;
 use quorate_protocol::KnownLayouts;
-use quorate_report::{Machines, STAGED_SET_PREFIX, StagedChange};
+use quorate_report::{Machines, STAGED_SET_PREFIX, StagedChange, Warning};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
-use super::machines::{describe, live_nodes, named, named_now, silent};
+use super::machines::{describe, live_nodes, named, named_now, probe_joining};
 use super::staged::{Staged, description_file, join, read_nodes};
 use crate::commands::enrollment;
 use crate::failure::Failure;
@@ -292,11 +292,9 @@ async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failu
         check_is_new(&known, node)?;
         enrollment::check_can_join(client, &known, node).await?;
     }
-    let remarks = silent(client, nodes).await.into_iter().map(|(name, why)| {
-        format!("{name} does not answer yet ({why}): start it before the change is applied.")
-    });
-    for remark in Machines::of(nodes).group(&remarks.collect::<Vec<_>>()) {
-        output::remark(&remark);
+    let warnings = probe_joining(client, nodes).await;
+    for warning in Warning::group_by_machine(&warnings, &Machines::of(nodes)) {
+        output::remark(&warning.to_string());
     }
     Ok(())
 }

@@ -5,17 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{ApplyLayout, KnownLayouts};
+use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Alteration, NodeSpec, Replication};
 
 use crate::commands::replica_set::description::regions_text;
 
 /// If `apply` declares nodes dead and leaves a set without nodes, adds an alteration back to the
-/// latest live replication that has nodes. Returns a sentence for each such set. Sets that `apply`
+/// latest live replication that has nodes. Returns a warning for each such set. Sets that `apply`
 /// already alters are left as they are.
-pub(super) fn revert_stranded_sets(known: &KnownLayouts, apply: &mut ApplyLayout) -> Vec<String> {
-    let mut words = Vec::new();
+pub(super) fn revert_stranded_sets(known: &KnownLayouts, apply: &mut ApplyLayout) -> Vec<Warning> {
+    let mut warnings = Vec::new();
     if apply.dead.is_empty() {
-        return words;
+        return warnings;
     }
     for named in &known.sets {
         let has_nodes = |one: &Replication| apply.nodes.iter().any(|n| one.covers(&n.region));
@@ -28,17 +29,20 @@ pub(super) fn revert_stranded_sets(known: &KnownLayouts, apply: &mut ApplyLayout
             continue;
         };
         let to = fit_to_nodes(earlier, present.n, &apply.nodes);
-        words.push(format!(
-            "Replica set {} goes back to n={} and regions {}, because no node is left in its new \
-             regions.",
-            named.name,
-            to.n,
-            regions_text(to.regions.as_deref())
+        warnings.push(Warning::new(
+            WarningCode::ReplicationReverted,
+            format!(
+                "Replica set {} reverts to n={} and regions {}: its new regions have no nodes \
+                 left.",
+                named.name,
+                to.n,
+                regions_text(to.regions.as_deref())
+            ),
         ));
         let set = named.set.clone();
         apply.alterations.push(Alteration { set, to });
     }
-    words
+    warnings
 }
 
 /// Makes an earlier replication a valid alteration on these nodes. An alteration cannot add a

@@ -11,7 +11,8 @@ use quorate_protocol::{
     LIST_KEYS_MAX, List, Options, Request,
 };
 use quorate_report::{
-    LayoutPlan, LayoutProgress, Overview, STAGED_PREFIX, StagedChange, apply_staged,
+    LayoutPlan, LayoutProgress, Overview, STAGED_PREFIX, StagedChange, Warning, WarningCode,
+    apply_staged,
 };
 use quorate_ring::Layout;
 
@@ -52,9 +53,10 @@ pub(crate) async fn overview(
     if overview.availability.is_none() {
         match known_layouts(backend, parts).await {
             Ok(known) => overview.check_availability(&status, &known),
-            Err(_) => overview
-                .warnings
-                .push("Availability is unknown, because the layouts could not be read.".to_owned()),
+            Err(_) => overview.warnings.push(Warning::new(
+                WarningCode::AvailabilityUnknown,
+                "Availability unknown: cannot read the layouts.",
+            )),
         }
     }
     Ok(ok_json(&overview))
