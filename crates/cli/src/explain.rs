@@ -101,9 +101,9 @@ fn text(explanation: &Explanation) -> String {
                 step.tombstone_intervals,
             );
         }
-        match replica.steps.last().map(|s| s.what.as_str()) {
+        match replica.steps.last() {
             None => row("-".to_owned(), "not asked", "-".to_owned(), 0),
-            Some(what) if what.starts_with("asked") || what.starts_with("sent the write") => {
+            Some(step) if step.kind.awaits_response() => {
                 row("-".to_owned(), "no answer by then", "-".to_owned(), 0);
             }
             Some(_) => {}
@@ -130,15 +130,16 @@ fn after(micros: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{ExplainedReplica, ExplainedStep};
+    use quorate_protocol::{ExplainedReplica, ExplainedStep, StepKind};
 
     use super::*;
 
     #[test]
     fn an_explanation_is_printed_as_a_table() {
-        let step = |at_us: u64, what: &str, dots: &[&str]| ExplainedStep {
+        let step = |at_us: u64, kind: StepKind, dots: &[&str]| ExplainedStep {
             at_us,
-            what: what.to_owned(),
+            kind,
+            what: "text".to_owned(),
             dots: dots.iter().map(|d| (*d).to_owned()).collect(),
             tombstone_intervals: 2,
         };
@@ -159,19 +160,15 @@ mod tests {
                     "node-1",
                     true,
                     vec![
-                        step(0, "asked for the record", &[]),
-                        step(1_250, "record", &["a:1", "b:2"]),
+                        step(0, StepKind::ReadSent, &[]),
+                        step(1_250, StepKind::Record, &["a:1", "b:2"]),
                     ],
                 ),
-                replica("node-2", false, vec![step(30, "asked for a digest", &[])]),
+                replica("node-2", false, vec![step(30, StepKind::ReadSent, &[])]),
                 replica("node-3", true, Vec::new()),
                 ExplainedReplica {
                     fallback_for: Some("node-2".to_owned()),
-                    ..replica(
-                        "node-4",
-                        true,
-                        vec![step(40, "asked for what it keeps", &[])],
-                    )
+                    ..replica("node-4", true, vec![step(40, StepKind::ReadSent, &[])])
                 },
             ],
             siblings: vec!["a:1 stands: so it is".to_owned()],

@@ -167,7 +167,7 @@ export interface Explanation {
     region: string;
     fallback_for?: string | null;
     up: boolean;
-    steps: { at_us: number; what: string; dots: string[] }[];
+    steps: { at_us: number; kind: string; what: string; dots: string[] }[];
   }[];
 }
 

@@ -310,15 +310,15 @@ function Where({
   const ask = async () => setExplained(await askAll(bucket, name));
   useEffect(() => run(ask), [writes]);
   if (!explained) return error === undefined ? null : <p class="error">{reasonOf(error)}</p>;
-  const answers = explained.replicas.map((replica) => replica.steps.findLast((step) => !step.what.startsWith("asked")));
-  const versionOf = (answer: (typeof answers)[number]) => (answer?.what === "record" ? answer.dots.join() : undefined);
+  const answers = explained.replicas.map((replica) => replica.steps.findLast((step) => step.kind !== "read_sent"));
+  const versionOf = (answer: (typeof answers)[number]) => (answer?.kind === "record" ? answer.dots.join() : undefined);
   const first = answers.map(versionOf).find((dots) => dots);
   const holds = (at: number) => {
     const [replica, answer] = [explained.replicas[at], answers[at]];
-    if (answer?.what === "sent what it lacked") return "lacked the latest value, and has it now";
+    if (answer?.kind === "read_repair") return "lacked the latest value, and has it now";
     if (versionOf(answer) === "") return "has no value";
     if (versionOf(answer) && versionOf(answer) !== first) return "has another value";
-    if (answer?.what === "record" || answer?.what === "digest") return "has the value";
+    if (answer?.kind === "record" || answer?.kind === "digest") return "has the value";
     return replica?.up ? (answer?.what ?? "was not asked") : "does not answer";
   };
   return (

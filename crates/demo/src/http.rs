@@ -63,7 +63,7 @@ fn is_own(explanation: &Json, node: &str) -> bool {
     let mut replicas = list(&explanation["replicas"]);
     replicas.retain(|replica| {
         let steps = list(&replica["steps"]);
-        steps.iter().any(|step| step["what"] == "record")
+        steps.iter().any(|step| step["kind"] == "record")
     });
     matches!(&replicas[..], [only] if only["node"] == node)
 }
@@ -101,16 +101,13 @@ mod tests {
     #[test]
     fn only_a_nodes_own_replica_counts() {
         let replica = |node: &str, said: &str| {
-            let steps = [
-                json!({"what": "asked for the record"}),
-                json!({"what": said}),
-            ];
+            let steps = [json!({"kind": "read_sent"}), json!({"kind": said})];
             json!({"node": node, "steps": steps})
         };
         let cases = [
-            (("record", "lost"), true),
+            (("record", "unreachable"), true),
             (("record", "record"), false),
-            (("refused: it lost its data", "record"), false),
+            (("rejected", "record"), false),
         ];
         for ((first, second), expected) in cases {
             let replicas = [replica("node-1", first), replica("node-2", second)];

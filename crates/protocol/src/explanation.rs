@@ -83,25 +83,58 @@ pub struct ExplainedReplica {
     pub steps: Vec<ExplainedStep>,
 }
 
+/// The type of a step in a query trace.
+///
+/// - Requests: `read_sent`, `write_sent`, `forwarded`, `read_repair`
+/// - Responses: `record`, `digest`, `acknowledged`, `voted`, `rejected`
+/// - Other events: `unreachable`, `disk_wait`
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum StepKind {
+    /// The coordinator requested the record or its digest.
+    ReadSent,
+    /// The coordinator sent the write: directly, through a relay, or as a hint.
+    WriteSent,
+    /// The request was forwarded to this node for coordination.
+    Forwarded,
+    /// The coordinator sent a read repair.
+    ReadRepair,
+    /// The replica returned its record.
+    Record,
+    /// The replica returned a digest.
+    Digest,
+    /// The replica acknowledged the write.
+    Acknowledged,
+    /// The replica voted in a Paxos round.
+    Voted,
+    /// The replica rejected the request, or returned an invalid record.
+    Rejected,
+    /// The replica was or became unreachable.
+    Unreachable,
+    /// The coordinator waited for rows from its disk.
+    DiskWait,
+}
+
+impl StepKind {
+    /// Whether a response from the node is outstanding after this step.
+    #[must_use]
+    pub fn awaits_response(self) -> bool {
+        matches!(self, Self::ReadSent | Self::WriteSent | Self::Forwarded)
+    }
+}
+
 /// One request to a replica, or one reply from it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExplainedStep {
     /// Microseconds since the request was accepted.
     pub at_us: u64,
-    /// What happened:
-    ///
-    /// - `asked for the record`, `asked for a digest`
-    /// - `record`, `digest`
-    /// - `sent the write`, `sent the write through NODE`
-    /// - `taken`, `taken and synced`
-    /// - for a fallback: `asked for what it keeps`, `sent the write to keep`
-    /// - `lost`
-    /// - `waited for the disk` and the time, if the rows were not in the coordinator's memory
-    /// - `refused: ` and the reason
-    /// - `passed on`, if this node is to coordinate the request
-    /// - `sent what it lacked`, as a read repair
+    /// The type of the step.
+    pub kind: StepKind,
+    /// A description for people. It may change in any version, so match `kind` instead.
     pub what: String,
     /// The live dots in the message.
     #[cfg_attr(test, proptest(strategy = "few()"))]

@@ -71,7 +71,7 @@ pub use coverage::{Coverage, last_region_text};
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
     ExpiredSpace, ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition,
-    NodeStatus, NonMember, PendingHints, SlowReport, Traffic, UndatedKeys, reserve_floor,
+    NodeStatus, NonMember, PendingHints, SlowReport, StepKind, Traffic, UndatedKeys, reserve_floor,
 };
 pub use fair_queue::FairQueue;
 pub use flow::Flow;

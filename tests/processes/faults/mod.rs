@@ -103,7 +103,7 @@ fn primaries_with_value(url: &str) -> Option<Vec<u16>> {
     let steps = replicas
         .iter()
         .flat_map(|replica| replica["steps"].as_array().unwrap());
-    let records: Vec<&Json> = steps.filter(|step| step["what"] == "record").collect();
+    let records: Vec<&Json> = steps.filter(|step| step["kind"] == "record").collect();
     if records
         .iter()
         .any(|record| record["dots"] != records[0]["dots"])

@@ -2,7 +2,7 @@
 //! fails.
 
 use quorate_protocol::{
-    Answer, Condition, ExplainedReplica, Explanation, Options, Refusal, Request,
+    Answer, Condition, ExplainedReplica, Explanation, Options, Refusal, Request, StepKind,
 };
 
 use crate::harness::*;
@@ -177,7 +177,8 @@ fn failed_requests_are_explained() {
         steps(&explanation, 1),
         ["sent the write", "taken and synced"]
     );
-    assert_eq!(steps(&explanation, 2), ["sent the write", "lost"]);
+    let kinds = Vec::from_iter(of(&explanation, 2).steps.iter().map(|step| step.kind));
+    assert_eq!(kinds, [StepKind::WriteSent, StepKind::Unreachable]);
     let down: Vec<bool> = explanation.replicas.iter().map(|r| !r.up).collect();
     assert_eq!(down.iter().filter(|down| **down).count(), 1);
 

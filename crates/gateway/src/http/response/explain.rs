@@ -140,7 +140,7 @@ impl Formatter for Ascii {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::{ExplainedReplica, ExplainedStep};
+    use quorate_protocol::{ExplainedReplica, ExplainedStep, StepKind};
 
     use super::*;
 
@@ -148,6 +148,7 @@ mod tests {
         let dots: Vec<String> = (0..dots).map(|i| format!("0a1b2c3d:{i}")).collect();
         let step = |what: &str| ExplainedStep {
             at_us: 12,
+            kind: StepKind::Record,
             what: what.to_owned(),
             dots: dots.clone(),
             tombstone_intervals: 3,

@@ -234,7 +234,7 @@ impl Coordinator {
             ),
         };
         for (node, at) in round.votes() {
-            log.note(at, node, &what);
+            log.voted(at, node, &what);
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_causal::{Digest, Dot, DotSet, Record};
 use quorate_protocol::{
-    ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, Request, timestamp_text,
+    ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, Request, StepKind, timestamp_text,
 };
 use quorate_ring::NodeId;
 
@@ -103,17 +103,21 @@ impl ExplainLog {
                 (None, true) => "asked for a digest",
                 (None, false) => "asked for the record",
             };
-            self.note(now, query.node, what);
+            self.note(now, query.node, StepKind::ReadSent, what);
         }
     }
 
     /// A replica has answered.
     pub(crate) fn replied(&mut self, now: Time, from: NodeId, reply: &ReplicaReply) {
         match reply {
-            ReplicaReply::Merged { synced: true } => self.note(now, from, "taken and synced"),
-            ReplicaReply::Merged { synced: false } => self.note(now, from, "taken"),
+            ReplicaReply::Merged { synced: true } => {
+                self.note(now, from, StepKind::Acknowledged, "taken and synced")
+            }
+            ReplicaReply::Merged { synced: false } => {
+                self.note(now, from, StepKind::Acknowledged, "taken")
+            }
             ReplicaReply::Digest(digest) => {
-                self.note(now, from, "digest");
+                self.note(now, from, StepKind::Digest, "digest");
                 if let Some(observed) = self.observation(from) {
                     observed.digest = Some(Digest(*digest));
                 }
@@ -125,15 +129,25 @@ impl ExplainLog {
                     Record::decode(bytes).ok()
                 };
                 let Some(record) = record else {
-                    return self.note(now, from, "refused: its record cannot be decoded");
+                    return self.note(
+                        now,
+                        from,
+                        StepKind::Rejected,
+                        "refused: its record cannot be decoded",
+                    );
                 };
-                self.note_record(now, from, "record", &record);
+                self.note_record(now, from, StepKind::Record, "record", &record);
                 if let Some(observed) = self.observation(from) {
                     observed.record = Some(record);
                 }
             }
             ReplicaReply::Refused(refusal) => {
-                self.note(now, from, &format!("refused: {refusal}"));
+                self.note(
+                    now,
+                    from,
+                    StepKind::Rejected,
+                    &format!("refused: {refusal}"),
+                );
             }
             _ => {}
         }
@@ -142,7 +156,12 @@ impl ExplainLog {
     /// The rows of the request were not in this node's memory, and have been read now.
     pub(crate) fn waited_for_disk(&mut self, now: Time, me: NodeId, waited: Duration) {
         let ms = waited.as_secs_f64() * 1e3;
-        self.note(now, me, &format!("waited for the disk for {ms:.1} ms"));
+        self.note(
+            now,
+            me,
+            StepKind::DiskWait,
+            &format!("waited for the disk for {ms:.1} ms"),
+        );
     }
 
     /// From now on, `node` is a fallback for a primary.
@@ -164,12 +183,12 @@ impl ExplainLog {
 
     /// A fallback was sent the write, to keep it as a hint.
     pub(crate) fn sent_hint(&mut self, now: Time, to: NodeId) {
-        self.note(now, to, "sent the write to keep");
+        self.note(now, to, StepKind::WriteSent, "sent the write to keep");
     }
 
     /// A replica was sent the write, or the coordinator's own vnode has made it.
     pub(crate) fn sent(&mut self, now: Time, to: NodeId, delta: &Record) {
-        self.note_record(now, to, "sent the write", delta);
+        self.note_record(now, to, StepKind::WriteSent, "sent the write", delta);
     }
 
     /// A replica gets the write through another replica, the relay.
@@ -177,12 +196,12 @@ impl ExplainLog {
         let relay = self.observations.iter().position(|s| s.node == relay);
         let relay = relay.map_or("another", |at| &self.explanation.replicas[at].node);
         let what = format!("sent the write through {relay}");
-        self.note_record(now, to, &what, delta);
+        self.note_record(now, to, StepKind::WriteSent, &what, delta);
     }
 
     /// The request was forwarded to this replica, which is to coordinate it.
     pub(crate) fn forwarded(&mut self, now: Time, to: NodeId) {
-        self.note(now, to, "passed on");
+        self.note(now, to, StepKind::Forwarded, "passed on");
     }
 
     /// A node became unreachable. The log mentions this only if the node still owes an answer.
@@ -190,19 +209,25 @@ impl ExplainLog {
         let at = self.observations.iter().position(|s| s.node == node);
         let replica = at.map(|at| &self.explanation.replicas[at]);
         let last = replica.and_then(|r| r.steps.last());
-        if last.is_some_and(|step| expects_reply(&step.what)) {
-            self.note(now, node, "lost");
+        if last.is_some_and(|step| step.kind.awaits_response()) {
+            self.note(now, node, StepKind::Unreachable, "lost");
         }
     }
 
     /// A node was unreachable, so it was not sent the write.
     pub(crate) fn unreachable(&mut self, now: Time, node: NodeId) {
-        self.note(now, node, "lost");
+        self.note(now, node, StepKind::Unreachable, "lost");
     }
 
     /// A stale replica was sent what it lacked.
     pub(crate) fn repaired(&mut self, now: Time, to: NodeId, missing: &Record) {
-        self.note_record(now, to, "sent what it lacked", missing);
+        self.note_record(
+            now,
+            to,
+            StepKind::ReadRepair,
+            "sent what it lacked",
+            missing,
+        );
     }
 
     /// Explains the merged result of a read: why there are several values, and which values are
@@ -267,15 +292,28 @@ impl ExplainLog {
         self.observations.iter_mut().find(|s| s.node == node)
     }
 
-    /// Adds a step without a record.
-    pub(crate) fn note(&mut self, now: Time, node: NodeId, what: &str) {
-        self.step(now, node, what, Vec::new(), 0);
+    /// A replica has voted in a Paxos round.
+    pub(crate) fn voted(&mut self, now: Time, node: NodeId, what: &str) {
+        self.note(now, node, StepKind::Voted, what);
     }
 
-    fn note_record(&mut self, now: Time, node: NodeId, what: &str, record: &Record) {
+    /// Adds a step without a record.
+    fn note(&mut self, now: Time, node: NodeId, kind: StepKind, what: &str) {
+        self.step(now, node, kind, what, Vec::new(), 0);
+    }
+
+    fn note_record(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        kind: StepKind,
+        what: &str,
+        record: &Record,
+    ) {
         self.step(
             now,
             node,
+            kind,
             what,
             dots_of(record),
             intervals(record.tombstones()),
@@ -286,6 +324,7 @@ impl ExplainLog {
         &mut self,
         now: Time,
         node: NodeId,
+        kind: StepKind,
         what: &str,
         dots: Vec<String>,
         tombstone_intervals: u32,
@@ -294,6 +333,7 @@ impl ExplainLog {
         if let Some(at) = self.observations.iter().position(|s| s.node == node) {
             let step = ExplainedStep {
                 at_us,
+                kind,
                 what: what.to_owned(),
                 dots,
                 tombstone_intervals,
@@ -310,11 +350,6 @@ pub(crate) fn replica(node: &str, region: &str) -> ExplainedReplica {
         region: region.to_owned(),
         ..ExplainedReplica::default()
     }
-}
-
-/// Whether a step asks a node for something, so that its reply is outstanding.
-fn expects_reply(what: &str) -> bool {
-    what.starts_with("asked") || what.starts_with("sent the write") || what == "passed on"
 }
 
 fn dots_of(record: &Record) -> Vec<String> {

@@ -169,6 +169,7 @@ fn explanation() -> Explanation {
             up: true,
             steps: vec![ExplainedStep {
                 at_us: 12,
+                kind: StepKind::Record,
                 what: text("record"),
                 dots: vec![text("0000002a:7")],
                 tombstone_intervals: 1,
