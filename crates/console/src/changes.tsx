@@ -83,10 +83,10 @@ function Staged() {
     );
   }
   if (!plan || Object.keys(plan.changes).length === 0) return null;
-  const withoutId = (node: { name: string }) => plan.changes[node.name]?.replace(/ as node \d+|, on machine .*/g, "");
-  const ofNodes = joined(plan.nodes, withoutId)
+  const changeOf = (node: { name: string }) => plan.changes[node.name];
+  const ofNodes = joined(plan.nodes, changeOf)
     .map(({ name, nodes }) =>
-      nodes.length > 1 ? [`${name} (${nodes.length} nodes)`, withoutId(nodes[0])] : [name, plan.changes[name]],
+      nodes.length > 1 ? [`${name} (${nodes.length} nodes)`, changeOf(nodes[0])] : [name, plan.changes[name]],
     )
     .filter(([, change]) => change);
   const others = Object.entries(plan.changes).filter(([name]) => !plan.nodes.some((node) => node.name === name));

@@ -116,7 +116,7 @@ test("96 nodes are six machines, and those with problems come first", async () =
     return machine === "db5" || at === 39 ? { ...node, state: "down" } : { ...real.nodes[0], ...node, traffic };
   });
   const local = Array.from({ length: 256 }, (_, at) => [0, 16, 48].map((step) => `${(at * 17 + step) % 96}`));
-  const joins = ({ name, id }) => [name, `joins as node ${id} in region local, zone db6, weight 1, on machine db6`];
+  const joins = ({ name }) => [name, "joins in region local, zone db6, weight 1, on machine db6"];
   const warning = (code, node, message) => ({ code, severity: "warning", nodes: [node], message });
   const answers = {
     cluster: { ...real, nodes, warnings: [warning("disk_space_low", "node-81", "Low disk space.")] },
@@ -155,7 +155,7 @@ test("96 nodes are six machines, and those with problems come first", async () =
   await page.getByRole("row", { name: "db1 144 128" }).waitFor();
   assert.deepEqual(await page.locator("#staged + ul li").allTextContents(), [
     "node-2 leaves",
-    "db6 (16 nodes) joins in region local, zone db6, weight 1",
+    "db6 (16 nodes) joins in region local, zone db6, weight 1, on machine db6",
   ]);
   assert.deepEqual(page.errors, []);
   await page.close();

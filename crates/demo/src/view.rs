@@ -17,11 +17,18 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum length of a line, so that it fits a terminal of 80 columns.
 const WIDTH: usize = 76;
 
-/// The state of a region that works normally.
-pub(crate) const CONNECTED: &str = "connected";
+/// The state of a region in the panel.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RegionState {
+    Connected,
+    CatchingUp,
+    Degraded,
+    Partitioned,
+    Down,
+}
 
-/// The state of each region, as text.
-type States = BTreeMap<Region, &'static str>;
+/// The state of each region.
+type States = BTreeMap<Region, RegionState>;
 
 #[derive(Debug)]
 pub(crate) struct View {
@@ -74,7 +81,7 @@ impl View {
         });
     }
 
-    pub(crate) fn set_state(&self, region: Region, state: &'static str) {
+    pub(crate) fn set_state(&self, region: Region, state: RegionState) {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         states.insert(region, state);
     }
@@ -135,11 +142,13 @@ fn summary(shop: &Shop, states: &States) -> String {
     );
     let mut text = format!("\n{}  latencies are simulated", style(names).underlined());
     for region in Region::ALL {
-        let state = states.get(&region).copied().unwrap_or(CONNECTED);
-        let colour = match state {
-            CONNECTED => Color::Green,
-            "catching up" => Color::Yellow,
-            _ => Color::Red,
+        let state = states.get(&region).copied();
+        let (state, colour) = match state.unwrap_or(RegionState::Connected) {
+            RegionState::Connected => ("connected", Color::Green),
+            RegionState::CatchingUp => ("catching up", Color::Yellow),
+            RegionState::Degraded => ("one node down", Color::Red),
+            RegionState::Partitioned => ("partitioned", Color::Red),
+            RegionState::Down => ("down", Color::Red),
         };
         let state = style(format!("{state:>14}")).fg(colour);
         let latency = shop.samples.latency_now(region);

@@ -83,13 +83,12 @@ impl StagedChange {
             && self.clone().combine_with(Some(other)) == *self
     }
 
-    /// Describes the change in a few words.
+    /// Describes the change. Equal changes to the nodes of one machine have equal descriptions.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
             StagedChange::Join { node } => format!(
-                "joins as node {} in region {}, zone {}, weight {}{}",
-                node.id.0,
+                "joins in region {}, zone {}, weight {}{}",
                 node.region,
                 node.zone,
                 node.weight,

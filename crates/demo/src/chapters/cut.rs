@@ -5,7 +5,7 @@ use std::time::Instant;
 use crate::record::{DataType, Key, Value};
 use crate::regions::Region;
 use crate::story::Story;
-use crate::view::CONNECTED;
+use crate::view::RegionState;
 
 /// What each side writes in every round while the regions are partitioned, and the number of
 /// rounds.
@@ -38,7 +38,7 @@ pub(super) async fn part(story: &mut Story) -> Result<(), String> {
         .await?;
 
     story.regions.cut_off(Region::Ap);
-    story.view.set_state(Region::Ap, "cut off");
+    story.view.set_state(Region::Ap, RegionState::Partitioned);
     for round in 0..ROUNDS {
         for (region, by) in SOLD {
             let client = story.client(region);
@@ -77,9 +77,9 @@ pub(super) async fn part(story: &mut Story) -> Result<(), String> {
 /// The link carries packets again, and all nodes become equal.
 pub(super) async fn heal(story: &mut Story) -> Result<(), String> {
     story.regions.heal();
-    story.view.set_state(Region::Ap, "catching up");
+    story.view.set_state(Region::Ap, RegionState::CatchingUp);
     story.converge(Instant::now(), "the link healed").await?;
-    story.view.set_state(Region::Ap, CONNECTED);
+    story.view.set_state(Region::Ap, RegionState::Connected);
     let sold: i64 = SOLD.iter().map(|(_, by)| by * ROUNDS).sum();
     for region in [Region::Eu, Region::Ap] {
         let name = region.name();

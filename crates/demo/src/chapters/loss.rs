@@ -9,7 +9,7 @@ use crate::record::{DataType, Key, Value};
 use crate::regions::Region;
 use crate::samples::{format_ms, ms};
 use crate::story::Story;
-use crate::view::CONNECTED;
+use crate::view::RegionState;
 
 /// How long the clients of a region may take until a write is acknowledged.
 const WRITE_MAX: Duration = Duration::from_secs(30);
@@ -27,7 +27,7 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     story.appears(Region::Eu, &key, &cart).await?;
 
     story.regions.kill(Region::Us);
-    story.view.set_state(Region::Us, "down");
+    story.view.set_state(Region::Us, RegionState::Down);
     let killed = Instant::now();
     let cart = client.bucket(key.bucket).set(&key.name).get().await;
     let cart = cart.map_err(|error| format!("a client of us reads elsewhere: {error}"))?;
@@ -76,9 +76,9 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     ));
 
     story.regions.restart(Region::Us);
-    story.view.set_state(Region::Us, "catching up");
+    story.view.set_state(Region::Us, RegionState::CatchingUp);
     story.regions.ready(&[Region::Us]).await?;
     story.converge(Instant::now(), "us returned").await?;
-    story.view.set_state(Region::Us, CONNECTED);
+    story.view.set_state(Region::Us, RegionState::Connected);
     Ok(())
 }

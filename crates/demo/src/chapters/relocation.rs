@@ -71,8 +71,11 @@ async fn move_to_us(story: &Story) -> Result<(), String> {
     }
     let until = Instant::now() + MOVE_MAX;
     loop {
-        let progress = story.regions.quorate("cluster progress").await?;
-        if progress.contains("is free of") {
+        let progress = story.regions.quorate("cluster progress -o json").await?;
+        let report: serde_json::Value = serde_json::from_str(&progress)
+            .map_err(|error| format!("invalid progress report: {error}"))?;
+        let mut erasures = report["erasures"].as_array().into_iter().flatten();
+        if erasures.any(|erasure| erasure["free"] == true) {
             return Ok(());
         }
         if Instant::now() > until {

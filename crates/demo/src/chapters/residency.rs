@@ -6,7 +6,7 @@ use quorate_tests::marks::{MARK_BYTES, random_text};
 use crate::record::{DataType, Key, RESTRICTED};
 use crate::regions::Region;
 use crate::story::Story;
-use crate::view::CONNECTED;
+use crate::view::RegionState;
 use crate::workload;
 
 const PATIENTS: usize = 50;
@@ -19,7 +19,7 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
 
     let down = Region::Eu.nodes()[1];
     story.regions.cluster.kill_node(down);
-    story.view.set_state(Region::Eu, "one node down");
+    story.view.set_state(Region::Eu, RegionState::Degraded);
     // Every value begins with this mark, so that grep finds all of them.
     let mark = random_text(MARK_BYTES);
     let client = story.client(Region::Eu);
@@ -54,7 +54,7 @@ pub(super) async fn run(story: &mut Story) -> Result<(), String> {
     );
     story.regions.start_node(down);
     story.regions.ready(&[Region::Eu]).await?;
-    story.view.set_state(Region::Eu, CONNECTED);
+    story.view.set_state(Region::Eu, RegionState::Connected);
     if eu == 0 {
         return Err("the search does not even find the data where it must be".into());
     }

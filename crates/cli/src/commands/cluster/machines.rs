@@ -73,7 +73,7 @@ pub(super) fn describe<'a>(
         _ => None,
     });
     let machines = Machines::of(members.iter().chain(joining));
-    let without_id = |change: &StagedChange| match change {
+    let machine_summary = |change: &StagedChange| match change {
         StagedChange::Join { node } => format!(
             "joins in region {}, zone {}, weight {} for each node",
             node.region, node.zone, node.weight
@@ -82,12 +82,12 @@ pub(super) fn describe<'a>(
     };
     let mut lines = Vec::new();
     for group in group_in_order(changes, |&(name, change)| {
-        (machines.machine(name), without_id(change))
+        (machines.machine(name), machine_summary(change))
     }) {
         let names: Vec<&str> = group.iter().map(|(name, _)| name.as_str()).collect();
         match &machines.names(&names)[..] {
             [machine] if names.len() > 1 => {
-                lines.push(format!("{machine} {}", without_id(group[0].1)))
+                lines.push(format!("{machine} {}", machine_summary(group[0].1)))
             }
             _ => lines.extend(
                 group
