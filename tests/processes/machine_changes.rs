@@ -240,10 +240,7 @@ fn one_command_replaces_or_drains_a_machine() {
         ["Removed: node-7, node-8."]
     );
     let direct = machines.change(&["plan", "--dead", "machine-3", "--join", &file]);
-    assert_eq!(
-        direct[0],
-        "machine-3 (2 nodes) leaves, and is permanently lost"
-    );
+    assert_eq!(direct[0], "machine-3 (2 nodes) is removed as dead");
 
     let staged = machines.change(&["replace", "machine-3", &file, "--dead"]);
     assert!(staged[0].contains("machine-4 (2 nodes) joins in region local, zone machine-3"));

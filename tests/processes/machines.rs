@@ -109,7 +109,7 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     let staged = staged.expect(0);
     assert_eq!(
         staged.text(),
-        "Staged: machine-1 (2 nodes) gets zone rack.\n"
+        "Staged: machine-1 (2 nodes) changes to zone rack.\n"
     );
     cluster.ok(&["cluster", "revert"]);
 

@@ -203,7 +203,7 @@ fn a_new_region_gets_only_the_chosen_sets_and_the_first_region_erases_them() {
     change(&cluster, &load, || announce("eu retires"));
     let progress = || run(&cluster, 0, "cluster progress");
     for set in SETS {
-        let words = format!("Region eu is free of replica set {set}");
+        let words = format!("Region eu has purged replica set {set}");
         let is_free = wait_until(BOUND, || progress().contains(&words));
         assert!(is_free, "{}", progress());
     }

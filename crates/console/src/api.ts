@@ -18,7 +18,7 @@ export class Problem extends Error {
   }
 }
 
-export type NodeState = "up" | "not_ready" | "cut_off" | "down";
+export type NodeState = "up" | "not_ready" | "partitioned" | "down";
 
 export interface NodeOverview {
   id: string;

@@ -60,7 +60,7 @@ function impactOfNodes(overview: Overview, layout: Layout | undefined): Impact {
   return { level: worst?.level ?? "warn", headline, detail: worst?.detail ?? "" };
 }
 
-const isDown = (node: NodeOverview) => node.state === "down" || node.state === "cut_off";
+const isDown = (node: NodeOverview) => node.state === "down" || node.state === "partitioned";
 
 /** The names of these nodes. If all nodes of a machine are among them, it is named instead. */
 function machinesOf(nodes: NodeOverview[], all: NodeOverview[]): string[] {

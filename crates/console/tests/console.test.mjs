@@ -198,10 +198,10 @@ test("a bucket shows its replica set, and a staged alteration is listed", async 
   const page = await open("keys/carts");
   await page.getByText("Replica set default, home region local").waitFor();
   const plan = await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json();
-  const json = { ...plan, changes: { "replica set shop": "gets n=5" } };
+  const json = { ...plan, changes: { "replica set shop": "changes to n=5" } };
   await page.route("**/v1/cluster/plan", (to) => to.fulfill({ json }));
   await page.getByRole("link", { name: "Changes" }).click();
-  await page.getByText("replica set shop gets n=5").waitFor();
+  await page.getByText("replica set shop changes to n=5").waitFor();
   await page.close();
 });
 
@@ -529,7 +529,7 @@ test("staged changes are shown with what they would move", async () => {
   await cluster.run("cluster", "weight", "node-2", 2);
   const page = await open("changes");
   await page.getByRole("heading", { name: "Staged for layout version 2" }).waitFor();
-  await page.getByText("node-2 gets weight 2").waitFor();
+  await page.getByText("node-2 changes to weight 2").waitFor();
   await cluster.run("cluster", "revert");
   await page.getByRole("heading", { name: "Staged for layout version 2" }).waitFor({ state: "detached" });
   await page.close();

@@ -54,7 +54,7 @@ impl StagedAlteration {
             self.home.as_ref().map(|home| format!("home {home}")),
         ];
         let parts: Vec<String> = parts.into_iter().flatten().collect();
-        format!("gets {}", parts.join(", "))
+        format!("changes to {}", parts.join(", "))
     }
 }
 
@@ -82,10 +82,10 @@ mod tests {
     fn alterations_of_one_set_combine() {
         let in_eu = alter(|staged| staged.regions = Some(vec!["eu".to_owned()]));
         let both = alter(|staged| staged.n = Some(2)).combine_with(Some(&in_eu));
-        assert_eq!(both.describe(), "gets n=2, regions eu");
+        assert_eq!(both.describe(), "changes to n=2, regions eu");
         assert!(both.includes(&in_eu));
         let in_all = alter(|staged| staged.all_regions = true).combine_with(Some(&both));
-        assert_eq!(in_all.describe(), "gets n=2, all regions");
+        assert_eq!(in_all.describe(), "changes to n=2, all regions");
         assert!(!in_all.includes(&both));
     }
 

@@ -20,8 +20,8 @@ pub struct Erasure {
     /// Whether each node of the region has confirmed that its disk and its hints have none of the
     /// set's data.
     pub free: bool,
-    /// The nodes that have not confirmed this, by name. Each has its stage: `silent`, `serving`,
-    /// `cleanup`, `handoff` or `compaction`.
+    /// The nodes that have not confirmed this, by name. Each has its stage: `unreachable`,
+    /// `serving`, `cleanup`, `handoff` or `compaction`.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     pub nodes: BTreeMap<String, ErasureState>,
 }
@@ -31,7 +31,7 @@ pub struct Erasure {
 #[serde(rename_all = "lowercase")]
 pub enum ErasureState {
     /// The node does not answer.
-    Silent,
+    Unreachable,
     /// The node does not know yet that the older layouts have retired.
     Serving,
     /// The node deletes its records.
@@ -46,7 +46,7 @@ impl ErasureState {
     /// The state of a node of the latest layout. `None` if the node has erased the set.
     fn of(node: NodeId, set: ReplicaSetId, layout: &Layout, all: &ClusterStatus) -> Option<Self> {
         let Some(told) = all.nodes.iter().find(|told| told.id == node.0) else {
-            return Some(ErasureState::Silent);
+            return Some(ErasureState::Unreachable);
         };
         // With another layout, the node may not know that its region has left the set.
         if told.layout_version != layout.version() {
@@ -63,11 +63,11 @@ impl ErasureState {
 
     fn words(self) -> &'static str {
         match self {
-            ErasureState::Silent => "No answer",
-            ErasureState::Serving => "Still using an older layout",
+            ErasureState::Unreachable => "Unreachable",
+            ErasureState::Serving => "Outdated layout",
             ErasureState::Cleanup => "Deleting records",
             ErasureState::Handoff => "Delivering hints",
-            ErasureState::Compaction => "Rewriting files",
+            ErasureState::Compaction => "Compacting",
         }
     }
 }
@@ -108,7 +108,7 @@ impl Erasure {
     /// Whether a node that answers has not finished.
     pub(crate) fn is_under_way(&self) -> bool {
         let mut states = self.nodes.values();
-        states.any(|state| *state != ErasureState::Silent)
+        states.any(|state| *state != ErasureState::Unreachable)
     }
 
     /// The state in one line.
@@ -116,17 +116,15 @@ impl Erasure {
         let (set, region) = (&self.replica_set, &self.region);
         if self.free {
             return format!(
-                "Region {region} is free of replica set {set}: the database files and hints of its \
-                 nodes have no record of it."
+                "Region {region} has purged replica set {set}: no records remain in its \
+                 database files or hints."
             );
         }
         let mut by_state: BTreeMap<ErasureState, Vec<&str>> = BTreeMap::new();
         for (name, state) in &self.nodes {
             by_state.entry(*state).or_default().push(name);
         }
-        let mut sentences = vec![format!(
-            "Region {region} is still erasing replica set {set}."
-        )];
+        let mut sentences = vec![format!("Region {region} is purging replica set {set}.")];
         for (state, nodes) in by_state {
             let names = machines.names(&nodes).join(", ");
             sentences.push(format!("{}: {names}.", state.words()));
@@ -162,7 +160,7 @@ pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
             WarningCode::RegionCleanup,
             format!(
                 "Region {region} is purging a replica set that it no longer replicates. Run \
-                     `quorate cluster progress` for details."
+                 `quorate cluster progress` for details."
             ),
         )
     };
@@ -204,15 +202,15 @@ mod tests {
         assert_eq!(
             progress.describe_erasures(),
             [
-                "Region us is still erasing replica set default. No answer: node-4. Still using an \
-                 older layout: node-3. Rewriting files: node-2."
+                "Region us is purging replica set default. Unreachable: node-4. Outdated layout: \
+                 node-3. Compacting: node-2."
             ]
         );
         assert_eq!(notes(&told, &after).len(), 1);
 
         let progress = LayoutProgress::new(&known, &status(&after));
         assert_eq!(progress.stage, LayoutStage::Done);
-        assert!(progress.describe_erasures()[0].starts_with("Region us is free of"));
+        assert!(progress.describe_erasures()[0].starts_with("Region us has purged"));
     }
 
     #[test]

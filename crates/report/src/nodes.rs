@@ -17,7 +17,7 @@ pub enum NodeState {
     /// It answers, but cannot serve all requests.
     NotReady,
     /// The answering node cannot reach it, but other nodes can.
-    CutOff,
+    Partitioned,
     /// It does not answer the answering node.
     Down,
 }
@@ -29,7 +29,7 @@ impl NodeState {
         match self {
             NodeState::Up => "up",
             NodeState::NotReady => "not ready",
-            NodeState::CutOff => "cut off",
+            NodeState::Partitioned => "partitioned",
             NodeState::Down => "down",
         }
     }

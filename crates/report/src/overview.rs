@@ -80,7 +80,7 @@ impl Overview {
                     machine: spec.machine_name().to_owned(),
                     weight: spec.weight,
                     state: match reported {
-                        None if is_cut_off(status, spec) || is_late(spec) => NodeState::CutOff,
+                        None if is_cut_off(status, spec) || is_late(spec) => NodeState::Partitioned,
                         None => NodeState::Down,
                         Some(NodeStatus {
                             not_ready: None, ..
@@ -133,7 +133,10 @@ impl Overview {
     /// Computes the availability, and puts a warning for each outage before all others. Call this
     /// if [`Overview::availability`] is `None`. `status` is the one that the overview was made of.
     pub fn check_availability(&mut self, status: &ClusterStatus, known: &KnownLayouts) {
-        let cut_off = self.nodes.iter().filter(|n| n.state == NodeState::CutOff);
+        let cut_off = self
+            .nodes
+            .iter()
+            .filter(|n| n.state == NodeState::Partitioned);
         let cut_off: BTreeSet<NodeId> = cut_off.map(|node| node.id).collect();
         let availability = Availability::new(status, known, &cut_off);
         let warnings = health::availability::warnings(&availability, status, &known.live);
@@ -180,7 +183,7 @@ fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning
             WarningCode::LayoutChangeInProgress,
             format!(
                 "Layout change to version {latest} in progress; showing the nodes of version \
-                     {shown}. Run `quorate cluster progress` to see joining nodes."
+                 {shown}. Run `quorate cluster progress` to see joining nodes."
             ),
         )
     })
@@ -246,8 +249,8 @@ fn note(non_member: &NonMember) -> Warning {
             name,
             format!(
                 "{name} has left the cluster but is still running at {quic}. Stop it after \
-                     hinted handoff completes, which revokes it, or run `quorate access revoke` if \
-                     handoff is stuck."
+                 hinted handoff completes, which revokes it, or run `quorate access revoke` if \
+                 handoff is stuck."
             ),
         )
     } else {
@@ -256,8 +259,8 @@ fn note(non_member: &NonMember) -> Warning {
             name,
             format!(
                 "{name} is running at {quic} but has not joined the cluster. Unless `quorate \
-                     cluster plan` lists it, run `quorate cluster join` with the JSON file from \
-                     `quorate admit`."
+                 cluster plan` lists it, run `quorate cluster join` with the JSON file from \
+                 `quorate admit`."
             ),
         )
     }

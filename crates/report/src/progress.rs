@@ -218,18 +218,18 @@ impl LayoutProgress {
     #[must_use]
     pub fn describe_unfinished(&self) -> Option<String> {
         let (work, is_unfinished): (_, fn(&NodeProgress) -> bool) = match self.stage {
-            LayoutStage::Bootstrapping => ("copying", |n| {
+            LayoutStage::Bootstrapping => ("Bootstrap", |n| {
                 !n.bootstrapped && n.part != LayoutPart::Leaves
             }),
-            LayoutStage::Retiring => ("handing over", |n| !n.handed_over),
-            LayoutStage::Dropping | LayoutStage::Done => ("deleting", |n| n.to_drop > Some(0)),
+            LayoutStage::Retiring => ("Final sync", |n| !n.handed_over),
+            LayoutStage::Dropping | LayoutStage::Done => ("Cleanup", |n| n.to_drop > Some(0)),
         };
         let nodes = self
             .nodes
             .iter()
             .filter(|n| n.part != LayoutPart::Dead && is_unfinished(n));
         let names = first_few(nodes.map(|n| n.name.clone()).collect())?;
-        Some(format!("Not finished with {work} partitions: {names}."))
+        Some(format!("{work} pending on {names}."))
     }
 
     /// The stalls of all nodes, grouped by machine. Unresponsive nodes come first, because they can
@@ -274,19 +274,18 @@ impl LayoutProgress {
                 let all = self.nodes.iter().filter(|n| n.part != LayoutPart::Dead);
                 let done = all.clone().filter(|n| n.handed_over).count();
                 format!(
-                    "all partitions are bootstrapped: {done} of {} nodes are ready, and the \
-                     previous layout retires once all are{waits}",
+                    "retiring the previous layout: {done} of {} nodes ready{waits}",
                     all.count()
                 )
             }
             LayoutStage::Dropping if self.to_drop == 0 => {
-                "done; nodes still erase a replica set that their region has left".to_owned()
+                "cleanup: purging replica sets from removed regions".to_owned()
             }
             LayoutStage::Dropping => format!(
-                "done; nodes still have to delete {} partitions that moved to other nodes{waits}",
+                "cleanup: {} moved partitions left to delete{waits}",
                 self.to_drop
             ),
-            LayoutStage::Done => "no change is under way".to_owned(),
+            LayoutStage::Done => "no change in progress".to_owned(),
         }
     }
 }

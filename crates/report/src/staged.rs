@@ -99,7 +99,7 @@ impl StagedChange {
             ),
             StagedChange::Alter(alteration) => alteration.describe(),
             StagedChange::Leave { dead: false } => "leaves".to_owned(),
-            StagedChange::Leave { dead: true } => "leaves, and is permanently lost".to_owned(),
+            StagedChange::Leave { dead: true } => "is removed as dead".to_owned(),
             StagedChange::Set {
                 weight,
                 region,
@@ -111,7 +111,7 @@ impl StagedChange {
                 let zone = zone.as_ref().map(|z| format!("zone {z}"));
                 let machine = machine.as_ref().map(|m| format!("machine {m}"));
                 let all = [weight, region, zone, machine].into_iter().flatten();
-                format!("gets {}", all.collect::<Vec<_>>().join(", "))
+                format!("changes to {}", all.collect::<Vec<_>>().join(", "))
             }
         }
     }
@@ -140,13 +140,13 @@ pub fn apply_staged(
             (StagedChange::Leave { .. }, None) => {}
             (StagedChange::Join { node }, _) => match nodes.insert(node.id, node.clone()) {
                 Some(other) if other != *node => {
-                    let what = format!("id {} belongs to {} in the layout", node.id.0, other.name);
+                    let what = format!("node id {} is already used by {}", node.id.0, other.name);
                     return Err(invalid_change(name, &what));
                 }
                 _ => {}
             },
             (_, None) => {
-                return Err(invalid_change(name, "the layout has no node of this name"));
+                return Err(invalid_change(name, "node not found in the layout"));
             }
             (StagedChange::Leave { dead: is_dead }, Some(id)) => {
                 nodes.remove(&id);
@@ -184,10 +184,7 @@ pub fn apply_staged(
 }
 
 fn invalid_change(name: &str, what: &str) -> String {
-    format!(
-        "cannot apply the staged change of {name}: {what}. Remove the change with `quorate cluster \
-         revert {name}`"
-    )
+    format!("invalid staged change for {name}: {what}; run `quorate cluster revert {name}`")
 }
 
 /// The staged changes, and how much data they would move.

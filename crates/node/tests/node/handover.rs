@@ -87,7 +87,7 @@ fn a_handover_waits_until_full_replicas_have_stored_it() {
         stalls.iter().any(|s| s.code == WarningCode::DiskFull),
         "{stalls:?}"
     );
-    let unfinished = format!("handing over partitions: {}.", node_spec(leaving, "").name);
+    let unfinished = format!("Final sync pending on {}.", node_spec(leaving, "").name);
     assert_says(&progress.describe_unfinished().unwrap(), &unfinished);
     // The reserve is enough.
     for at in &stays {

@@ -197,7 +197,7 @@ fn the_status_takes_no_idle_connection_as_a_sign_of_life() {
         Overview::new(&status, &c.layout, 0).nodes[0].state
     };
     c.down(monitors[0], 0);
-    assert_eq!(state(&mut c), NodeState::CutOff);
+    assert_eq!(state(&mut c), NodeState::Partitioned);
     monitors[1..].iter().for_each(|node| c.down(*node, 0));
     assert_eq!(state(&mut c), NodeState::Down);
 }

@@ -81,7 +81,7 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
         (true, Some((name, _))) => {
             format!(
                 "A backup is still running on {name}. If its log shows no errors, raise \
-                     `background_bytes_per_second`"
+                 `background_bytes_per_second`"
             )
         }
         (true, None) => "Check the node logs".to_owned(),

@@ -18,7 +18,7 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
             WarningCode::BucketWithoutReplicas,
             format!(
                 "Bucket '{name}' has no replicas: the cluster has no node in its regions. Drop \
-                     the bucket or add a node there, then restore it from a backup."
+                 the bucket or add a node there, then restore it from a backup."
             ),
         )
     }));

@@ -68,7 +68,7 @@ pub(crate) fn warnings(
     let asked = nodes.iter().find(|node| node.name == status.node);
     let here = asked.map_or("", |node| &node.region);
     let others = others.filter(|node| {
-        node.state != NodeState::CutOff || !regions::is_saturated(links, here, &node.region)
+        node.state != NodeState::Partitioned || !regions::is_saturated(links, here, &node.region)
     });
     warnings.extend(others.filter_map(|node| unavailable(node, nodes, status)));
     // A node that joins is not in the layout of the overview yet.
@@ -95,7 +95,7 @@ pub(crate) fn warnings(
     let is_told = |name: &str, by: &NodeOverview| {
         let mut nodes = nodes.iter();
         nodes.find(|node| node.name == name).is_some_and(|node| {
-            matches!(node.state, NodeState::Down | NodeState::CutOff)
+            matches!(node.state, NodeState::Down | NodeState::Partitioned)
                 || regions::is_cut(links, &by.region, &node.region)
                 || regions::is_saturated(links, &by.region, &node.region)
         })
@@ -119,7 +119,7 @@ pub(crate) fn warnings(
             let (name, peers) = (&node.name, machines.names(&unseen).join(", "));
             let message = format!(
                 "{name} cannot reach {peers}, but other nodes can. Check the network \
-                         between them."
+                 between them."
             );
             let warning = Warning::for_node(WarningCode::PeerUnreachable, name, message);
             warnings.push(warning.with_cause(&peers));
@@ -162,7 +162,7 @@ pub(crate) fn warnings(
             name,
             format!(
                 "Duplicate node: a second process at {quic} uses the identity of {name} and is \
-                     rejected by its peers. Stop it, and use `quorate admit` to add that host."
+                 rejected by its peers. Stop it, and use `quorate admit` to add that host."
             ),
         )
     }));
@@ -212,12 +212,12 @@ fn unavailable(
                 Warning::new(WarningCode::MachineDown, message).with_nodes(&names)
             })
         }
-        (NodeState::CutOff, _) => Some(Warning::for_node(
+        (NodeState::Partitioned, _) => Some(Warning::for_node(
             WarningCode::NodePartitioned,
             name,
             format!(
                 "{name} is unreachable from {asked}, but reachable from other nodes. Check the \
-                     network between them."
+                 network between them."
             ),
         )),
         (_, Some(reason)) => {
@@ -437,7 +437,7 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
             &node.name,
             format!(
                 "Clock fault: {fault}. The node rejects writes to `lww` buckets and map \
-                     registers, and writes with a TTL. Check NTP."
+                 registers, and writes with a TTL. Check NTP."
             ),
         ))
     });

@@ -35,7 +35,7 @@ pub(super) fn warnings(overload: &Overload, node: &str) -> impl Iterator<Item = 
             node,
             format!(
                 "Maintenance overdue on {node}: garbage collection and other deferred work now \
-                     run despite overload, because of their age or low disk space. Add nodes."
+                 run despite overload, because of their age or low disk space. Add nodes."
             ),
         )
     });

@@ -254,7 +254,7 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
     status.silent.push("node-2".into());
     status.nodes[0].unreachable.push("node-2".into());
     let overview = Overview::new(&status, &layout(3), NOW);
-    assert_eq!(overview.nodes[1].state, NodeState::CutOff);
+    assert_eq!(overview.nodes[1].state, NodeState::Partitioned);
     assert_warning(
         &overview.warnings,
         Code::NodePartitioned,

@@ -69,7 +69,7 @@ pub(super) async fn last_regions(
                     WarningCode::BucketDataLoss,
                     format!(
                         "Bucket '{name}' will lose all its data: all nodes in its regions are \
-                             dead."
+                         dead."
                     ),
                 ))
             }
@@ -158,8 +158,8 @@ pub(super) fn describe_losses(
     };
     let message = format!(
         "The change requires --accept-loss: no {quorum} quorum without {names}. \
-                           Recover as many of these nodes as possible first. Never restart them \
-                           afterwards, because their data and layout may have diverged."
+         Recover as many of these nodes as possible first. Never restart them \
+         afterwards, because their data and layout may have diverged."
     );
     warnings.push(Warning::new(WarningCode::ForcedLayoutChange, message).with_nodes(&dead));
     warnings
