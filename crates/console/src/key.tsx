@@ -200,12 +200,14 @@ function Bytes({ name, value }: { name: string; value: Value }) {
 
 function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[] }) {
   const texts = useMemo(() => values.map((value) => editable(value)?.shown), [values]);
-  const merged = useMemo(() => merge(values), [values]);
+  const { value: merged, reason } = useMemo(() => merge(values), [values]);
   return (
     <>
       <p>
-        <strong>{values.length} values were written without knowing of each other.</strong> Nothing is lost: keep one of
-        them{merged !== undefined && ", or merge them"}.
+        <strong>Concurrent writes created {values.length} siblings.</strong> Keeping one discards the others.{" "}
+        {merged
+          ? "A merge stores their union, which restores any item that only some of the writers removed."
+          : `Cannot merge automatically: ${reason}.`}
       </p>
       <div class="siblings">
         {values.map((value, at) => (

@@ -15,64 +15,80 @@ export function compare(from: string, to: string): { value: string; added: boole
   return parts?.filter((part) => !part.removed) ?? [{ value: to, added: false }];
 }
 
+/** The union of all siblings, or the reason why they cannot be merged. */
+export type MergeResult = { value: Value; reason?: undefined } | { value?: undefined; reason: string };
+
+class MergeError extends Error {}
+
 /**
- * Merges values that were written without knowing of each other. The merged JSON object has
- * the fields of all objects, and a merged list has all elements. If two numbers or strings differ,
- * the last one stays. Other texts are merged line by line. Returns `undefined` if the values do not fit together.
+ * Computes the union of siblings: all fields of JSON objects, all elements of arrays, and all lines of other
+ * texts. It never chooses between conflicting values, because only the application knows which one is right.
  */
-export function merge(values: Value[]): Value | undefined {
+export function merge(values: Value[]): MergeResult {
+  try {
+    return { value: union(values) };
+  } catch (error) {
+    return { reason: error instanceof MergeError ? error.message : "invalid or too deeply nested JSON" };
+  }
+}
+
+function union(values: Value[]): Value {
   const texts = values.map(decode).filter((text) => text !== undefined);
   const kinds = new Set(values.map((value) => isJson(value.type)));
-  if (texts.length < values.length || kinds.size > 1) return undefined;
+  if (texts.length < values.length) throw new MergeError("a value is binary or too large");
+  if (kinds.size > 1) throw new MergeError("the content types differ");
   const text = kinds.has(true) ? mergeJsonTexts(texts) : mergeTexts(texts);
-  if (text === undefined) return undefined;
   const expiries = values.map((value) => value.expires);
   return {
     type: values[0]?.type ?? "",
     data: encode(text),
-    meta: Object.assign({}, ...values.map((value) => value.meta)),
+    meta: values.map((value) => value.meta).reduce((a, b) => mergeJson(a, b, ["metadata"]) as Value["meta"]),
     // The last of them, or never.
     expires: expiries.includes(undefined) ? undefined : expiries.sort().at(-1),
   };
 }
 
-function mergeTexts([first = "", ...others]: string[]): string | undefined {
+function mergeTexts([first = "", ...others]: string[]): string {
   const end = (text: string) => (text.endsWith("\n") ? text : `${text}\n`);
   let merged = end(first);
   for (const other of others) {
     const parts = diffLines(merged, end(other), LIMIT);
-    if (!parts) return undefined;
+    if (!parts) throw new MergeError("too many lines differ");
     merged = parts.map((part) => part.value).join("");
   }
   return first.endsWith("\n") ? merged : merged.slice(0, -1);
 }
 
-function mergeJsonTexts(texts: string[]): string | undefined {
+function mergeJsonTexts(texts: string[]): string {
   // Numbers of more than 53 bits would lose digits.
   const isExact = (token: string) => !/^[-\d]/.test(token) || String(Number(token)) === token;
-  if (!texts.every((text) => tokensOf(text).every(isExact))) return undefined;
-  try {
-    return JSON.stringify(texts.map((text) => JSON.parse(text) as Json).reduce(mergeJson));
-  } catch {
-    // A text is not JSON, or is nested too deep.
-    return undefined;
-  }
+  if (!texts.every((text) => tokensOf(text).every(isExact))) throw new MergeError("a number would be altered");
+  return JSON.stringify(texts.map((text) => JSON.parse(text) as Json).reduce((a, b) => mergeJson(a, b, [])));
 }
 
-function mergeJson(one: Json, other: Json): Json {
+function mergeJson(one: Json, other: Json, path: string[]): Json {
   if (Array.isArray(one) && Array.isArray(other)) {
-    const known = new Set(one.map((element) => JSON.stringify(element)));
-    return [...one, ...other.filter((element) => !known.has(JSON.stringify(element)))];
+    // A multiset union, because a repeated element may stand for a quantity.
+    const unmatched = new Map<string, number>();
+    const adjust = (element: Json, by: number) => {
+      const text = JSON.stringify(element);
+      const count = (unmatched.get(text) ?? 0) + by;
+      unmatched.set(text, count);
+      return count;
+    };
+    for (const element of one) adjust(element, 1);
+    return [...one, ...other.filter((element) => adjust(element, -1) < 0)];
   }
   if (isObject(one) && isObject(other)) {
     const merged = new Map(Object.entries(one));
     for (const [name, value] of Object.entries(other)) {
       const before = merged.get(name);
-      merged.set(name, before === undefined ? value : mergeJson(before, value));
+      merged.set(name, before === undefined ? value : mergeJson(before, value, [...path, name]));
     }
     return Object.fromEntries(merged);
   }
-  return other;
+  if (one === other) return one;
+  throw new MergeError(`conflicting values${path.length > 0 ? ` for “${path.join(".")}”` : ""}`);
 }
 
 function isObject(value: Json): value is { [name: string]: Json } {

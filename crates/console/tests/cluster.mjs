@@ -165,7 +165,7 @@ export async function storeExamples(url) {
     ["tea", "milk"],
     ["tea", "apples"],
   ]) {
-    const body = JSON.stringify({ items, note: `${items.length} things, with ${items[1]}` });
+    const body = JSON.stringify({ items, paid: false });
     await send("PUT", "carts/keys/ada", body, { ...json, "quorate-context": "none" });
   }
   await send("POST", "likes/crdt/page%2F1", JSON.stringify({ increment: 41 }), json);

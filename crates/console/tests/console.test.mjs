@@ -207,7 +207,7 @@ test("a bucket shows its replica set, and a staged alteration is listed", async 
 
 test("siblings stand side by side, and one button merges them", async () => {
   const page = await open("keys/carts/ada");
-  await page.getByText("2 values were written without knowing of each other").waitFor();
+  await page.getByText("Concurrent writes created 2 siblings").waitFor();
   assert.equal(await page.getByRole("button", { name: "Keep this one" }).count(), 2);
   await page.getByRole("button", { name: "Merge them into this" }).click();
   await page.getByLabel("Value (application/json)").waitFor();
@@ -227,7 +227,8 @@ test("siblings that do not fit together are not merged", async () => {
   }
   const page = await open("keys/carts/mixed");
   await page.getByRole("button", { name: "Keep this one" }).last().waitFor();
-  assert.equal(await page.getByRole("button", { name: "Merge them" }).count(), 0);
+  await page.getByText("Cannot merge automatically: the content types differ.").waitFor();
+  assert.equal(await page.getByRole("button", { name: "Merge" }).count(), 0);
   assert.deepEqual(page.errors, []);
   await page.close();
 });
@@ -488,7 +489,7 @@ test("a newcomer stops a node, and lets two clients write at the same time", asy
     await page.getByRole("heading", { name: "node-2 is down" }).waitFor();
     await page.getByRole("link", { name: "Try it" }).click();
     await page.getByRole("button", { name: "Write both" }).click();
-    await page.getByText("2 values were written without knowing of each other").waitFor();
+    await page.getByText("Concurrent writes created 2 siblings").waitFor();
     await page.getByText("does not answer").waitFor();
     assert.equal(await page.getByText("has the value").count(), 2);
     await page.getByRole("link", { name: "Try it" }).click();

@@ -128,7 +128,7 @@ test("the console keeps an edit, and storing it keeps the write of another clien
 
   await editWhile(() => put("notes", "draft", "third"));
   await page.getByRole("button", { name: "Store" }).click();
-  await page.getByText("2 values were written without knowing of each other").waitFor();
+  await page.getByText("Concurrent writes created 2 siblings").waitFor();
   await put("notes", "draft", "fourth");
   await shows(page, "fourth");
 });
