@@ -203,8 +203,8 @@ export async function send(path: string, init: RequestInit = {}): Promise<Respon
   try {
     body = JSON.parse(text) as ProblemBody;
   } catch {
-    const detail = text || `The node answered with status ${response.status}.`;
-    body = { type: "", title: "Unexpected answer", status: response.status, detail };
+    const detail = text || `The node returned HTTP status ${response.status}.`;
+    body = { type: "", title: "Unexpected response", status: response.status, detail };
   }
   const problem = new Problem(body);
   if (response.status === 401) dispatchEvent(new CustomEvent(SIGN_IN, { detail: problem }));
@@ -232,7 +232,7 @@ export function isUnreachable(overview: Overview, region: string): boolean {
 /** What to tell the reader about a failed request. */
 export function reasonOf(error: unknown): string {
   if (error instanceof Problem) return error.message;
-  return "The node does not answer. This page tries again by itself.";
+  return "Node unreachable. Reconnecting automatically.";
 }
 
 /** The state of a node in words. */

@@ -7,10 +7,10 @@ import { byMachine, sum } from "./machines";
 import { bytes, count, span } from "./words";
 
 const STAGES = {
-  bootstrapping: "Nodes copy the data that they will hold.",
-  retiring: "All data is copied. The nodes change to the new layout.",
-  dropping: "The new layout is in force. Nodes delete the data that they no longer hold.",
-  done: "No change is under way.",
+  bootstrapping: "Bootstrapping: nodes are streaming their new partitions.",
+  retiring: "Streaming complete. Nodes are switching to the new layout.",
+  dropping: "The new layout is active. Nodes are cleaning up partitions they no longer own.",
+  done: "No layout change in progress.",
 };
 
 export function Changes() {
@@ -25,8 +25,8 @@ export function Changes() {
         <h1 id="changes">Layout version {progress.version}</h1>
         <p>
           {STAGES[progress.stage]}
-          {progress.paused && " The change is paused."}
-          {progress.seconds_left != null && ` About ${span(progress.seconds_left)} are left.`}
+          {progress.paused && " Rebalancing is paused."}
+          {progress.seconds_left != null && ` About ${span(progress.seconds_left)} remaining.`}
         </p>
         <Stalls nodes={progress.nodes} />
         {progress.stage === "bootstrapping" && total > 0 && (
@@ -46,20 +46,19 @@ export function Changes() {
       <section class="card" aria-labelledby="commands">
         <h2 id="commands">Change the cluster</h2>
         <p>
-          Use the command line to change the layout. The console cannot change it. Changes are staged first, and nothing
-          moves before you apply them.
+          Layout changes require the CLI. They are staged first, and no data moves until you apply them.
         </p>
         <Command
-          what="A node joins: create its files, then run the commands that this prints"
+          what="Add a node: generate its configuration, then run the printed commands"
           text="quorate admit DIR --host HOST"
         />
-        <Command what="A node leaves, and hands over its data" text="quorate cluster leave node-3" />
+        <Command what="Decommission a node" text="quorate cluster leave node-3" />
         <Command
-          what="See what the staged changes do. This prints the command that applies them"
+          what="Preview the staged changes and print the apply command"
           text="quorate cluster plan"
         />
-        <Command what="Pause the change under way" text="quorate cluster pause" />
-        <Command what="Let it go on" text="quorate cluster resume" />
+        <Command what="Pause rebalancing" text="quorate cluster pause" />
+        <Command what="Resume rebalancing" text="quorate cluster resume" />
       </section>
     </>
   );
@@ -78,7 +77,7 @@ function Staged() {
   if (error instanceof Problem) {
     return (
       <p class="card error" role="alert">
-        The staged changes are not shown. {reasonOf(error)}
+        Failed to load the staged changes. {reasonOf(error)}
       </p>
     );
   }
@@ -102,8 +101,8 @@ function Staged() {
         ))}
       </ul>
       <p>
-        {count(plan.partitions_moved, "copy of a partition moves", "copies of partitions move")}, about{" "}
-        {bytes(plan.bytes_moved)}. This takes at least {span(plan.seconds)}.
+        {count(plan.partitions_moved, "partition replica")} to move, about{" "}
+        {bytes(plan.bytes_moved)}. Estimated duration: at least {span(plan.seconds)}.
       </p>
       <table>
         <thead>
@@ -111,7 +110,7 @@ function Staged() {
             <th scope="col">{machines.length < plan.nodes.length ? "Machine" : "Node"}</th>
             <th scope="col">Partitions</th>
             <th scope="col">Partitions after</th>
-            <th scope="col">Data to copy</th>
+            <th scope="col">Data to transfer</th>
           </tr>
         </thead>
         <tbody>
@@ -151,7 +150,7 @@ function ProgressRow({ name, nodes }: { name: string; nodes: NodeProgress[] }) {
   if (total === 0) {
     return (
       <>
-        {name}. {hints ? `It still keeps ${count(hints, "write")} for others.` : ""}
+        {name}. {hints ? `${count(hints, "hint")} pending.` : ""}
       </>
     );
   }

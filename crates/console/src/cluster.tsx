@@ -31,10 +31,10 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
             <h2 id="ring">Ring</h2>
             <Ring layout={layout} nodes={overview.nodes} focus={focus} onFocus={setFocus} />
             <p class="muted">
-              The hash of a key chooses its partition, and the colour is the {unit} with its first copy.
+              Keys are hashed to partitions. Each partition is coloured by the {unit} with its first replica.
               {overview.regions.length > 1 &&
-                ` Each region has its own band: ${Object.keys(layout.replica_lists).join(", ")}, from the outside to the inside.`}{" "}
-              Point at a {unit} to see all of its partitions.
+                ` One band per region: ${Object.keys(layout.replica_lists).join(", ")}, outermost first.`}{" "}
+              Hover over a {unit} to highlight its partitions.
             </p>
           </section>
         )}
@@ -44,9 +44,9 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
               <h2 id={`region-${region.name}`}>{overview.regions.length > 1 ? `Region ${region.name}` : heading}</h2>
               {isUnreachable(overview, region.name) ? (
                 <p>
-                  It has been out of reach
+                  Unreachable
                   {region.unreachable_s ? ` for ${span(region.unreachable_s)}` : ""}. Its {count(region.nodes, "node")}{" "}
-                  may still run.
+                  may still be running.
                 </p>
               ) : (
                 <ul class="nodes">
@@ -130,7 +130,7 @@ function MachineCard({ machine: { name, hue, nodes }, hints, isFocused, onFocus 
       <dl>
         {first.machine !== name && <Fact name="machine">{first.machine}</Fact>}
         {first.zone !== first.machine && <Fact name="zone">{first.zone}</Fact>}
-        <Fact name="of all data">{Math.round(sum(nodes, (node) => node.share) * 100)} %</Fact>
+        <Fact name="ownership">{Math.round(sum(nodes, (node) => node.share) * 100)} %</Fact>
         {nodes.some((node) => node.keys !== undefined) && (
           <>
             <Fact name="keys">{sum(nodes, (node) => node.keys).toLocaleString("en")}</Fact>
@@ -138,12 +138,12 @@ function MachineCard({ machine: { name, hue, nodes }, hints, isFocused, onFocus 
               {bytes(sum(nodes, (node) => node.disk_bytes))}
               {free.length > 0 && `, ${bytes(Math.min(...free))} free`}
             </Fact>
-            <Fact name="requests now">{sum(nodes, (node) => node.in_flight)}</Fact>
+            <Fact name="in-flight requests">{sum(nodes, (node) => node.in_flight)}</Fact>
           </>
         )}
-        {hints > 0 && <Fact name="hints on other nodes">{hints.toLocaleString("en")}</Fact>}
+        {hints > 0 && <Fact name="pending hints">{hints.toLocaleString("en")}</Fact>}
         {oldest && (
-          <Fact name="last anti-entropy">{oldest.never ? "none since its start" : `${span(oldest.seconds)} ago`}</Fact>
+          <Fact name="last anti-entropy">{oldest.never ? "none since startup" : `${span(oldest.seconds)} ago`}</Fact>
         )}
       </dl>
       {nodes.length > 1 && (

@@ -18,13 +18,13 @@ export function impactOf(overview: Overview, layout: Layout | undefined): Impact
   const areAllUp = impact.level === "ok";
   if (outages.length === 0) {
     if (can_change_layout || !areAllUp) return impact;
-    return { level: "warn", headline: "Layout changes fail", detail: "Reads and writes still work." };
+    return { level: "warn", headline: "Layout changes unavailable", detail: "Reads and writes are unaffected." };
   }
   const reads = Math.max(...outages.map((outage) => outage.failing_reads));
   const writes = Math.max(...outages.map((outage) => outage.failing_writes));
   const what = reads && writes ? "Reads and writes" : reads ? "Reads" : "Writes";
   const detail = `${what} fail in up to ${Math.max(reads, writes)} of ${partitions} partitions of the buckets listed below.`;
-  return { level: "bad", headline: areAllUp ? "Some requests fail" : impact.headline, detail };
+  return { level: "bad", headline: areAllUp ? "Partial outage" : impact.headline, detail };
 }
 
 function impactOfNodes(overview: Overview, layout: Layout | undefined): Impact {
@@ -33,8 +33,8 @@ function impactOfNodes(overview: Overview, layout: Layout | undefined): Impact {
     const [regions, it] = cutOff.length === 1 ? ["Region", "It"] : ["Regions", "They"];
     return {
       level: "bad",
-      headline: `${regions} ${list(cutOff)} cannot be reached`,
-      detail: `${it} may still answer clients there. Both sides get each other's writes when the link is back.`,
+      headline: `${regions} ${list(cutOff)} unreachable`,
+      detail: `${it} may still be serving local clients. Replication resumes when connectivity is restored.`,
     };
   }
   const notUp = overview.nodes.filter((node) => node.state !== "up");
@@ -83,9 +83,9 @@ function copiesText(layout: Layout): string {
   const regions = Object.keys(layout.replica_lists);
   const [copies, ...others] = new Set(regions.flatMap((region) => copiesIn(layout, region)));
   if (!copies || others.length > 0 || alteredSets(layout).length > 0) {
-    return "The number of copies of a key depends on its replica set and the region.";
+    return "The replication factor varies by keyspace and region.";
   }
-  return `By default, each key has ${count(copies, "copy", "copies")}${regions.length > 1 ? " in each region" : ""}.`;
+  return `Default replication factor: ${copies}${regions.length > 1 ? " per region" : ""}.`;
 }
 
 function regionImpact(overview: Overview, layout: Layout, region: string, copies: number): Omit<Impact, "headline"> {
@@ -94,7 +94,7 @@ function regionImpact(overview: Overview, layout: Layout, region: string, copies
   if (up.size === here.length) return { level: "warn", detail: "" };
   const where = overview.regions.length > 1 ? ` in ${region}` : "";
   // The layout does not say which of the altered sets is `default`, so name the buckets by their number of copies.
-  const scope = alteredSets(layout).length > 0 ? `Buckets with ${count(copies, "copy", "copies")}${where}: ` : "";
+  const scope = alteredSets(layout).length > 0 ? `Buckets with ${count(copies, "replica")}${where}: ` : "";
   const partitions = (layout.replica_lists[region] ?? []).map((ids) => ids.slice(0, copies));
   const majority = Math.floor(copies / 2) + 1;
   // A quorum needs different machines.
@@ -102,17 +102,17 @@ function regionImpact(overview: Overview, layout: Layout, region: string, copies
   const running = machines.filter(({ nodes }) => !nodes.every(isDown)).length;
   if (!overview.availability && running < majority) {
     const needed = count(majority, machines.length < here.length ? "machine" : "node");
-    const detail = `${scope}Requests${where} are refused: they need ${needed}, and ${running} of ${machines.length} ${running === 1 ? "is" : "are"} up.`;
+    const detail = `${scope}Quorum unavailable${where}: ${needed} required, ${running} of ${machines.length} up.`;
     return { level: "bad", detail };
   }
   const inReach = partitions.map((ids) => ids.filter((id) => up.has(id)).length);
   const few = inReach.filter((number) => number < majority).length;
   if (few === 0) {
     const least = Math.min(...inReach);
-    const detail = `${scope}Reads and writes${where} go on: each key still has at least ${least} of its ${copies} copies within reach. A node that comes back gets what it missed.`;
+    const detail = `${scope}Reads and writes${where} remain available: at least ${least} of ${copies} replicas are reachable for every key. Nodes catch up when they recover.`;
     return { level: "warn", detail };
   }
   const part = Math.max(1, Math.round((100 * few) / partitions.length));
-  const detail = `${scope}Writes${where} go on, because other nodes accept them. But most copies of ${part} % of the keys are unreachable, so reads of these keys may miss earlier writes.`;
+  const detail = `${scope}Writes${where} remain available through fallback nodes. Reads may be stale for ${part} % of keys, which have no reachable majority of replicas.`;
   return { level: "bad", detail };
 }

@@ -68,18 +68,18 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
           {reasonOf(error)}
         </p>
       )}
-      {lost !== undefined && <p class="error">The key may have changed. {reasonOf(lost)}</p>}
+      {lost !== undefined && <p class="error">Live updates interrupted; the value may be stale. {reasonOf(lost)}</p>}
       {isEmpty && <p class="muted">This key has no value.</p>}
       {expires && (
         <p class="muted">
-          It expires in {span(Math.max(0, Date.parse(expires) - now()) / 1000)}, at {expires}.
+          Expires in {span(Math.max(0, Date.parse(expires) - now()) / 1000)}, at {expires}.
         </p>
       )}
       {kind === "redis" ? (
         !isEmpty && (
           <>
             <Redis value={typed as RedisValue}>{(value) => <Bytes name={name} value={value} />}</Redis>
-            <p class="muted">Redis clients change this value.</p>
+            <p class="muted">Read-only: use a Redis client to modify this value.</p>
           </>
         )
       ) : isTyped(kind) ? (
@@ -103,7 +103,7 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
       )}
       {isOutdated && !isBusy && (
         <p role="status">
-          The key has changed since you began to edit.{" "}
+          The key was modified while you were editing.{" "}
           <button type="button" onClick={() => setEdited(undefined)}>
             Discard my edit
           </button>
@@ -145,7 +145,7 @@ function Single({ name, value, store, isBusy, onEditing }: SingleProps) {
         store({ meta: {}, ...value, type, data: encode(editor?.stored(text) ?? text) });
       }}
     >
-      <label for="value">{value ? `Value (${value.type || "no type"})` : "New value"}</label>
+      <label for="value">{value ? `Value (${value.type || "no content type"})` : "New value"}</label>
       <textarea
         id="value"
         rows={Math.min(20, Math.max(3, text.split("\n").length))}
@@ -155,9 +155,9 @@ function Single({ name, value, store, isBusy, onEditing }: SingleProps) {
         onFocus={() => onEditing(true)}
         onBlur={() => onEditing(text !== (editor?.shown ?? ""))}
       />
-      {mistake && <p class="error">This is not JSON: {mistake}</p>}
+      {mistake && <p class="error">Invalid JSON: {mistake}</p>}
       <button type="submit" disabled={isBusy || mistake !== undefined || text === editor?.shown}>
-        Store
+        Save
       </button>
     </form>
   );
@@ -184,7 +184,7 @@ function Bytes({ name, value }: { name: string; value: Value }) {
   return (
     <>
       <p class="muted">
-        {value.type || "no type"}, {bytes(value.data.length)}{" "}
+        {value.type || "no content type"}, {bytes(value.data.length)}{" "}
         <a href={url} download={name}>
           Download
         </a>
@@ -211,7 +211,7 @@ function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[
       </p>
       <div class="siblings">
         {values.map((value, at) => (
-          <article key={at} aria-label={`Value ${at + 1}`}>
+          <article key={at} aria-label={`Sibling ${at + 1}`}>
             {texts[at] === undefined ? (
               <Bytes name={name} value={value} />
             ) : (
@@ -226,7 +226,7 @@ function Siblings({ name, values, store, isBusy }: StoreProps & { values: Value[
           <article class="merged" aria-label="Merged">
             <pre tabIndex={0}>{editable(merged)?.shown}</pre>
             <button type="button" disabled={isBusy} onClick={() => store(merged)}>
-              Merge them into this
+              Save merged value
             </button>
           </article>
         )}
@@ -257,11 +257,11 @@ function Typed({ kind, value, context, change }: TypedProps) {
   if (kind === "counter") {
     return (
       <p class="counter">
-        <button type="button" aria-label="Subtract one" onClick={() => change({ increment: -1 })}>
+        <button type="button" aria-label="Decrement" onClick={() => change({ increment: -1 })}>
           −
         </button>
         <output>{JSON.stringify(value ?? 0)}</output>
-        <button type="button" aria-label="Add one" onClick={() => change({ increment: 1 })}>
+        <button type="button" aria-label="Increment" onClick={() => change({ increment: 1 })}>
           +
         </button>
       </p>
@@ -288,7 +288,7 @@ function Typed({ kind, value, context, change }: TypedProps) {
         ))}
       </ul>
       {members.length > ITEMS_SHOWN && (
-        <p class="muted">This set has {count(members.length - ITEMS_SHOWN, "more element")}.</p>
+        <p class="muted">{count(members.length - ITEMS_SHOWN, "more element")} not shown.</p>
       )}
       <label for="element">New element</label>
       <input id="element" value={element} onInput={(event) => setElement(event.currentTarget.value)} />
@@ -317,31 +317,31 @@ function Where({
   const first = answers.map(versionOf).find((dots) => dots);
   const holds = (at: number) => {
     const [replica, answer] = [explained.replicas[at], answers[at]];
-    if (answer?.kind === "read_repair") return "lacked the latest value, and has it now";
-    if (versionOf(answer) === "") return "has no value";
-    if (versionOf(answer) && versionOf(answer) !== first) return "has another value";
-    if (answer?.kind === "record" || answer?.kind === "digest") return "has the value";
-    return replica?.up ? (answer?.what ?? "was not asked") : "does not answer";
+    if (answer?.kind === "read_repair") return "stale; fixed by read repair";
+    if (versionOf(answer) === "") return "not found";
+    if (versionOf(answer) && versionOf(answer) !== first) return "different version";
+    if (answer?.kind === "record" || answer?.kind === "digest") return "in sync";
+    return replica?.up ? (answer?.what ?? "not queried") : "unreachable";
   };
   return (
     <section class="where" aria-labelledby="where">
       <header>
-        <h3 id="where">Where is this key?</h3>
+        <h3 id="where">Replicas</h3>
         <button type="button" disabled={isBusy} onClick={() => run(ask)}>
-          Ask again
+          Refresh
         </button>
       </header>
       {children(explained.partition)}
       <table>
         <caption>
-          {explained.coordinator} asked all copies. This took {millis(explained.elapsed_us / 1000)}.
+          {explained.coordinator} queried the replicas in {millis(explained.elapsed_us / 1000)}.
         </caption>
         <thead>
           <tr>
             <th scope="col">Node</th>
             <th scope="col">Region</th>
-            <th scope="col">Answer</th>
-            <th scope="col">After</th>
+            <th scope="col">Status</th>
+            <th scope="col">Latency</th>
           </tr>
         </thead>
         <tbody>

@@ -69,8 +69,8 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
       <h1 id="buckets">Buckets</h1>
       <input
         type="search"
-        aria-label="Search for a bucket, or name one"
-        placeholder="Name of a bucket"
+        aria-label="Search or open a bucket"
+        placeholder="Bucket name"
         value={search}
         onInput={(event) => setSearch(event.currentTarget.value)}
         onKeyDown={(event) => {
@@ -99,8 +99,8 @@ function Buckets({ current, changes }: { current: string; changes: number }) {
           </li>
         ))}
       </ul>
-      {found.length > SHOWN_MAX && <p class="muted">{found.length - SHOWN_MAX} more: search for them.</p>}
-      <p class="muted">To use a new bucket, type its name. It is listed here once it has a key.</p>
+      {found.length > SHOWN_MAX && <p class="muted">{found.length - SHOWN_MAX} more; refine the search.</p>}
+      <p class="muted">Enter a name to open a new bucket. It is listed after its first write.</p>
     </section>
   );
 }
@@ -149,8 +149,8 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
       <h2 id="keys">{bucket}</h2>
       <input
         type="search"
-        aria-label="Keys that begin with, or the name of a new key"
-        placeholder="Key, or its beginning"
+        aria-label="Key or prefix"
+        placeholder="Key or prefix"
         value={prefix}
         onInput={(event) => setPrefix(event.currentTarget.value)}
         onKeyDown={(event) => {
@@ -173,11 +173,11 @@ function KeyList({ bucket, current, changes }: KeyListProps) {
         ))}
       </ul>
       {!isBusy && error === undefined && keys.length === 0 && !prefix && (
-        <p class="muted">There are no keys yet. Name one above.</p>
+        <p class="muted">No keys yet. Enter a key above to create it.</p>
       )}
       {next && (
         <button type="button" disabled={isBusy} onClick={() => load(() => page(next))}>
-          More
+          Load more
         </button>
       )}
     </section>

@@ -78,7 +78,7 @@ function App() {
       <main>
         {error !== undefined && (
           <section class="card headline is-bad" role="alert">
-            <h2>The cluster's state is unknown</h2>
+            <h2>Cluster status unavailable</h2>
             <p>{reasonOf(error)}</p>
             {!(error instanceof Problem) && overview && <OtherConsoles overview={overview} />}
           </section>
@@ -92,7 +92,7 @@ function App() {
       </main>
       {now && (
         <footer>
-          {now.answered_by} answers this page. The <a href="/openapi.json">HTTP API</a> has everything that it shows.
+          Served by {now.answered_by}. All data is also available through the <a href="/openapi.json">HTTP API</a>.
         </footer>
       )}
     </>
@@ -106,7 +106,7 @@ function OtherConsoles({ overview }: { overview: Overview }) {
   if (others.length === 0) return null;
   return (
     <p>
-      The other nodes have the same page:{" "}
+      Open the console on another node:{" "}
       {others.slice(0, 5).map((node) => (
         <>
           <a href={`${location.protocol}//${node.http}/${location.hash}`}>{node.name}</a>{" "}
@@ -147,7 +147,7 @@ function SignIn({ why }: { why: unknown }) {
         />
         <button type="submit">Sign in</button>
         <p class="muted">
-          An operator makes one with <code>quorate access create</code>. This tab keeps it until you close it.
+          Create a token with <code>quorate access create</code>. It is stored until you close this tab.
         </p>
       </form>
     </main>

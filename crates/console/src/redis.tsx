@@ -43,11 +43,11 @@ export function Redis({ value, children }: { value: RedisValue; children: (bytes
   }
   const [type, item, headings, rows] = tableOf(value);
   return (
-    <div class="items" tabIndex={0} role="region" aria-label={`The ${type}`}>
+    <div class="items" tabIndex={0} role="region" aria-label={`Redis ${type}`}>
       <table>
         <caption>
           A {type} with {count(rows.length, item)}.
-          {rows.length > ITEMS_SHOWN && ` These are the first ${ITEMS_SHOWN.toLocaleString("en")}.`}
+          {rows.length > ITEMS_SHOWN && ` Showing the first ${ITEMS_SHOWN.toLocaleString("en")}.`}
         </caption>
         <thead>
           <tr>

@@ -11,11 +11,11 @@ export function Regions({ overview }: { overview: Overview }) {
       <h1 id="regions">Regions</h1>
       {names.length < 2 ? (
         <p>
-          This cluster has one region. With several, each of them has its own copies of all keys, and answers requests
-          while it is cut off from the others. Try it: <code>quorate dev --nodes 9 --regions eu,us,ap --latency</code>
+          This cluster has one region. In a multi-region cluster, each region has its own replicas and serves requests
+          during a network partition. Try it: <code>quorate dev --nodes 9 --regions eu,us,ap --latency</code>
         </p>
       ) : (
-        <div class="scroll" tabIndex={0} role="region" aria-label="Table of the regions">
+        <div class="scroll" tabIndex={0} role="region" aria-label="Replication lag by region">
           <table class="matrix">
             <caption>Replication lag and round-trip time between regions.</caption>
             <thead>
@@ -56,8 +56,8 @@ function Cell({ link, isSame, isCut }: { link: RegionLink | undefined; isSame: b
   if (isCut || link?.unreachable_s != null) {
     return (
       <td class="is-bad">
-        <strong>cut off</strong>
-        <small>{link?.unreachable_s != null && `for ${span(link.unreachable_s)}; `}writes wait</small>
+        <strong>unreachable</strong>
+        <small>{link?.unreachable_s != null && `for ${span(link.unreachable_s)}; `}replication paused</small>
       </td>
     );
   }

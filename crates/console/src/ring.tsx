@@ -72,7 +72,7 @@ interface RingProps {
 
 export function Ring({ layout, nodes, focus, onFocus, partition }: RingProps) {
   const paths = useMemo(() => pathsOf(layout), [layout]);
-  const label = `The ring: ${count(layout.partitions, "partition")}.`;
+  const label = `Hash ring: ${count(layout.partitions, "partition")}.`;
   const turn = ((partition ?? 0) + 0.5) / layout.partitions;
   return (
     <svg class="ring" viewBox={`0 0 ${SIZE} ${SIZE}`} role="img" aria-label={label}>

@@ -104,7 +104,7 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
           <Chart title="Requests per second" lines={lines((point) => point.perSecond)} unit={rate} />
           <Chart title="p99 latency" lines={lines((point) => point.p99)} unit={millis} />
         </div>
-        <div class="scroll" tabIndex={0} role="region" aria-label="Traffic of each node">
+        <div class="scroll" tabIndex={0} role="region" aria-label="Traffic per node">
           <table>
             <thead>
               <tr>
@@ -136,13 +136,13 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
         <h2 id="slow">Slow requests</h2>
         {slow.length === 0 ? (
           <p class="muted">
-            No request has taken longer than <code>slow_request</code> (500 ms by default).
+            No request exceeded <code>slow_request</code> (500 ms by default).
           </p>
         ) : (
           <ul class="warnings">
             {slow.map((request, at) => (
               <li key={at}>
-                <strong>{millis(request.took_us / 1000)}</strong> for a {request.operation} in {request.bucket} by{" "}
+                <strong>{millis(request.took_us / 1000)}</strong> for a {request.operation} in {request.bucket} on{" "}
                 {request.node}, {span(Math.max(0, now() / 1000 - request.ended_s))} ago: {request.reason}.
               </li>
             ))}
@@ -155,10 +155,10 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
 
 /** What the outcomes of refused commands mean. */
 const REASONS: Record<string, string> = {
-  unsupported: "Quorate has no such command",
-  denied: "the token does not allow it",
-  over_limit: "over a limit of size, memory or disk",
-  unavailable: "too few replicas have answered",
+  unsupported: "unsupported command",
+  denied: "permission denied",
+  over_limit: "size, memory or disk limit exceeded",
+  unavailable: "quorum unavailable",
 };
 
 /** The ports for Redis clients, and the commands that they have refused. */
@@ -179,14 +179,14 @@ function RedisClients({ overview }: { overview: Overview }) {
   return (
     <section class="card" aria-labelledby="redis">
       <h2 id="redis">Redis clients</h2>
-      <div class="scroll" tabIndex={0} role="region" aria-label="Redis clients of each node">
+      <div class="scroll" tabIndex={0} role="region" aria-label="Redis clients per node">
         <table>
           <thead>
             <tr>
               <th scope="col">{unitOf(overview)}</th>
               <th scope="col">Connections</th>
               <th scope="col">Commands / s</th>
-              <th scope="col">Refused / s</th>
+              <th scope="col">Rejected / s</th>
             </tr>
           </thead>
           <tbody>
@@ -204,12 +204,12 @@ function RedisClients({ overview }: { overview: Overview }) {
         </table>
       </div>
       {refusals.length === 0 ? (
-        <p class="muted">No command was refused in the last hour.</p>
+        <p class="muted">No commands rejected in the last hour.</p>
       ) : (
         <ul class="warnings">
           {refusals.map(({ node, command, outcome, count, ago_s }) => (
             <li key={`${node} ${command} ${outcome}`}>
-              {node} has refused {count.toLocaleString("en")} <strong>{command.toUpperCase()}</strong>, the last one{" "}
+              {node} rejected {count.toLocaleString("en")} <strong>{command.toUpperCase()}</strong>, most recently{" "}
               {span(ago_s)} ago: {REASONS[outcome] ?? outcome}.
             </li>
           ))}
@@ -220,7 +220,7 @@ function RedisClients({ overview }: { overview: Overview }) {
 }
 
 const stateOf = (overview: Overview, node: NodeOverview) =>
-  isUnreachable(overview, node.region) ? "cannot be reached" : stateText(node);
+  isUnreachable(overview, node.region) ? "unreachable" : stateText(node);
 
 interface Line {
   name: string;
@@ -253,7 +253,7 @@ function Chart({ title, lines, unit }: { title: string; lines: Line[]; unit: (nu
       })
       .join("");
   const busiest = lines.filter((line) => most > 0 && line.points.some((point) => point.value === most));
-  const by = busiest.length ? `, by ${list(busiest.map((line) => line.name))}` : "";
+  const by = busiest.length ? `, on ${list(busiest.map((line) => line.name))}` : "";
   return (
     <figure>
       <figcaption>{title}</figcaption>

@@ -47,9 +47,9 @@ export function Try({ overview }: { overview: Overview }) {
       <section class="card" aria-labelledby="stop">
         <h1 id="stop">Stop a node</h1>
         <p>
-          Then <a href={linkTo("keys", "try", "hello")}>store something</a>. Reads and writes go on while a majority of
-          the copies is within reach, so stop one of three nodes. When it runs again, it gets what it missed: “Where is
-          this key?” shows it.
+          Then <a href={linkTo("keys", "try", "hello")}>write a key</a>. Reads and writes succeed while a majority of
+          replicas is reachable, so stop one of three nodes. After a restart, the node catches up, as the key's
+          “Replicas” table shows.
         </p>
         <div class="switches">
           {overview.nodes.map((node) => (
@@ -57,20 +57,20 @@ export function Try({ overview }: { overview: Overview }) {
               key={node.id}
               name={node.name}
               isOn={!experiment.stopped.includes(node.name)}
-              words={["runs", "is stopped"]}
+              words={["is running", "is stopped"]}
               // A node cannot stop itself, because its shutdown waits for this request.
               isDisabled={isBusy || node.name === overview.answered_by}
               toggle={() => toggle("stopped", node.name)}
             />
           ))}
         </div>
-        <p class="muted">{overview.answered_by} answers this page, so it goes on.</p>
+        <p class="muted">{overview.answered_by} serves this console and cannot be stopped.</p>
       </section>
       {overview.regions.length > 1 && (
         <section class="card" aria-labelledby="cut">
-          <h2 id="cut">Cut off a region</h2>
+          <h2 id="cut">Isolate a region</h2>
           <p>
-            Both sides answer requests meanwhile. <a href={linkTo("regions")}>Regions</a> shows how far they lag behind.
+            Both sides keep serving requests. <a href={linkTo("regions")}>Regions</a> shows the replication lag.
           </p>
           <div class="switches">
             {overview.regions.map((region) => (
@@ -78,7 +78,7 @@ export function Try({ overview }: { overview: Overview }) {
                 key={region.name}
                 name={region.name}
                 isOn={!experiment.cut_off.includes(region.name)}
-                words={["is connected", "is cut off"]}
+                words={["is connected", "is isolated"]}
                 isDisabled={isBusy}
                 toggle={() => toggle("cut_off", region.name)}
               />
@@ -128,8 +128,8 @@ function Concurrent() {
   };
   return (
     <section class="card" aria-labelledby="concurrent">
-      <h2 id="concurrent">Let two clients write at the same time</h2>
-      <p>Both have read the same value, and now both replace it. Quorate keeps both new values, and you decide.</p>
+      <h2 id="concurrent">Create a write conflict</h2>
+      <p>Two clients read the same value and overwrite it concurrently. Quorate keeps both writes as siblings.</p>
       <form
         class="clients"
         onSubmit={(event) => {

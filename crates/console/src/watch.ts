@@ -24,7 +24,7 @@ export async function watch(
       const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
       for (let rest = ""; ; ) {
         const text = (await reader?.read())?.value;
-        if (text === undefined || stop.aborted) throw new Error("the stream has ended");
+        if (text === undefined || stop.aborted) throw new Error("event stream closed");
         clearTimeout(timer);
         timer = limit();
         // A large value comes in many parts. Only the last one has a line end.

@@ -59,7 +59,7 @@ test("all pages are accessible, in both themes and on a phone", async () => {
     for (const path of PAGES) {
       const page = await open(path, options);
       await page.getByRole("heading").first().waitFor();
-      if (path.startsWith("keys/")) await page.getByText("asked all copies").waitFor();
+      if (path.startsWith("keys/")) await page.getByText("queried the replicas").waitFor();
       // The policy of the page forbids scripts of others, so this one comes through the debugger.
       await page.evaluate(axe);
       const { violations } = await page.evaluate(() => globalThis.axe.run());
@@ -95,7 +95,7 @@ test("no label or value of a node wraps beside the other", async () => {
   const page = await open("cluster");
   await page.route("**/v1/cluster", (to) => to.fulfill({ json }));
   await page.reload();
-  await page.getByText("none since its start").first().waitFor();
+  await page.getByText("none since startup").first().waitFor();
   for (const width of [1280, 1024, 390]) {
     await page.setViewportSize({ width, height: 800 });
     const wrapped = await page.locator(".node dt, .node dd").evaluateAll((parts) => {
@@ -166,9 +166,9 @@ test("the headline follows the reported availability, even if all nodes are up",
   json.availability = { partitions: 16, outages: [], can_change_layout: false };
   const page = await open("cluster");
   await page.route("**/v1/cluster", (to) => to.fulfill({ json }));
-  await page.locator(".is-warn").getByRole("heading", { name: "Layout changes fail" }).waitFor();
+  await page.locator(".is-warn").getByRole("heading", { name: "Layout changes unavailable" }).waitFor();
   json.availability.outages.push({ failing_reads: 7, failing_writes: 0 });
-  await page.locator(".is-bad").getByRole("heading", { name: "Some requests fail" }).waitFor();
+  await page.locator(".is-bad").getByRole("heading", { name: "Partial outage" }).waitFor();
   json.nodes[2].state = "down";
   await page.getByRole("heading", { name: "node-3 is down" }).waitFor();
   await page.locator(".is-bad").getByText("Reads fail in up to 7 of 16 partitions").waitFor();
@@ -185,11 +185,11 @@ test("each altered replica set counts only its own copies", async () => {
   await page.route("**/v1/cluster/layout", (to) => to.fulfill({ json: { ...layout, altered_sets } }));
   await page.route("**/v1/cluster", (to) => to.fulfill({ json: { ...real, nodes } }));
   await page.reload();
-  await page.getByText("The number of copies of a key depends on its replica set").waitFor();
+  await page.getByText("The replication factor varies by keyspace").waitFor();
   nodes[0].state = "down";
-  await page.getByText(/Buckets with 5 copies: Reads and writes go on.* 4 of its 5 copies/).waitFor();
+  await page.getByText(/Buckets with 5 replicas: Reads and writes remain available.* 4 of 5 replicas/).waitFor();
   nodes[1].state = "down";
-  await page.getByText(/Buckets with 3 copies: Writes go on.* most copies of 100 %/).waitFor();
+  await page.getByText(/Buckets with 3 replicas: Writes remain available.* stale for 100 %/).waitFor();
   assert.deepEqual(page.errors, []);
   await page.close();
 });
@@ -209,7 +209,7 @@ test("siblings stand side by side, and one button merges them", async () => {
   const page = await open("keys/carts/ada");
   await page.getByText("Concurrent writes created 2 siblings").waitFor();
   assert.equal(await page.getByRole("button", { name: "Keep this one" }).count(), 2);
-  await page.getByRole("button", { name: "Merge them into this" }).click();
+  await page.getByRole("button", { name: "Save merged value" }).click();
   await page.getByLabel("Value (application/json)").waitFor();
   await acknowledgement(page);
   const stored = await (await fetch(`${cluster.urls[1]}/v1/buckets/carts/keys/ada`)).json();
@@ -228,7 +228,7 @@ test("siblings that do not fit together are not merged", async () => {
   const page = await open("keys/carts/mixed");
   await page.getByRole("button", { name: "Keep this one" }).last().waitFor();
   await page.getByText("Cannot merge automatically: the content types differ.").waitFor();
-  assert.equal(await page.getByRole("button", { name: "Merge" }).count(), 0);
+  assert.equal(await page.getByRole("button", { name: "Save merged value" }).count(), 0);
   assert.deepEqual(page.errors, []);
   await page.close();
 });
@@ -240,7 +240,7 @@ test("an edited value keeps its lifetime, its metadata and its long numbers", as
   const page = await open("keys/sessions/ada");
   const editor = page.getByLabel("Value (application/json)");
   await editor.fill((await editor.inputValue()).replace('"page": 1', '"page": 2'));
-  await page.getByRole("button", { name: "Store" }).click();
+  await page.getByRole("button", { name: "Save" }).click();
   await until("the value is stored", async () => (await (await fetch(url)).text()).includes('"page": 2'));
   const stored = await fetch(url);
   assert.equal(stored.headers.get("quorate-meta-device"), "phone");
@@ -252,11 +252,11 @@ test("an edited value keeps its lifetime, its metadata and its long numbers", as
 
 test("values are stored, changed and deleted", async () => {
   const page = await open("keys/notes");
-  await page.getByPlaceholder("Key, or its beginning").fill("first");
+  await page.getByPlaceholder("Key or prefix").fill("first");
   await page.getByRole("link", { name: "New key “first”" }).click();
   await page.getByLabel("New value").fill("good morning");
-  await page.getByRole("button", { name: "Store" }).click();
-  await page.getByText("has the value").first().waitFor();
+  await page.getByRole("button", { name: "Save" }).click();
+  await page.getByText("in sync").first().waitFor();
   await acknowledgement(page);
   assert.equal(await (await fetch(`${cluster.urls[2]}/v1/buckets/notes/keys/first`)).text(), "good morning");
   page.on("dialog", (dialog) => dialog.accept());
@@ -266,9 +266,9 @@ test("values are stored, changed and deleted", async () => {
   assert.equal((await fetch(`${cluster.urls[2]}/v1/buckets/notes/keys/first`)).status, 404);
 
   await page.goto(`${cluster.urls[0]}/#/keys/likes/page%2F1`);
-  await page.getByRole("button", { name: "Add one" }).click();
+  await page.getByRole("button", { name: "Increment" }).click();
   await page.getByText("42", { exact: true }).waitFor();
-  await page.getByText("has the value").first().waitFor();
+  await page.getByText("in sync").first().waitFor();
   await page.close();
 });
 
@@ -287,7 +287,7 @@ test("stored markup is shown as text", async () => {
     const put = await fetch(`${url}/keys/${key}`, { method: "PUT", body, headers: { "content-type": type } });
     assert.ok(put.ok);
     const page = await open(`keys/${bucket}/${key}`);
-    await page.getByText("asked all copies").waitFor();
+    await page.getByText("queried the replicas").waitFor();
     assert.equal(await page.title(), "Quorate", type);
     assert.equal(await page.locator("script").count(), 1, type);
     await page.close();
@@ -334,7 +334,7 @@ test("long siblings that differ everywhere are not compared", async () => {
     await store("carts/keys/long", "application/json", list(factor), { "quorate-context": "none" });
   }
   const page = await open("keys/carts/long");
-  await page.getByRole("button", { name: "Merge them into this" }).waitFor();
+  await page.getByRole("button", { name: "Save merged value" }).waitFor();
   assert.equal(await page.locator("pre mark").count(), 0);
   await page.close();
 });
@@ -351,7 +351,7 @@ test("an edit changes nothing else", async () => {
     const page = await open("keys/notes/edited");
     const editor = page.getByLabel(`Value (${type})`);
     await editor.fill((await editor.inputValue()).replace(from, to));
-    await page.getByRole("button", { name: "Store" }).click();
+    await page.getByRole("button", { name: "Save" }).click();
     const stored = async () => Buffer.from(await (await fetch(url)).arrayBuffer()).toString();
     await until("the value is stored", async () => (await stored()) !== before);
     assert.equal(await stored(), after);
@@ -366,9 +366,9 @@ test("counters are exact, and can have every key", async () => {
     await fetch(`${cluster.urls[0]}/v1/batch`, { method: "POST", body, headers });
     const page = await open(`keys/likes/${key}`);
     await page.getByText("9007199254740993", { exact: true }).waitFor();
-    await page.getByRole("button", { name: "Add one" }).click();
+    await page.getByRole("button", { name: "Increment" }).click();
     await page.getByText("9007199254740994", { exact: true }).waitFor();
-    await page.getByText("has the value").first().waitFor();
+    await page.getByText("in sync").first().waitFor();
     page.on("dialog", (dialog) => dialog.accept());
     await page.getByRole("button", { name: "Delete" }).click();
     await page.getByText("This key has no value.").waitFor();
@@ -393,7 +393,7 @@ test("a page of keys is full, although answers have few keys after many deletes"
   await page.goto(`${cluster.urls[0]}/#/keys/sparse`);
   const keys = page.getByRole("link", { name: /^key-/ });
   await until("the page has 100 keys", async () => (await keys.count()) === 100);
-  await page.getByRole("button", { name: "More" }).click();
+  await page.getByRole("button", { name: "Load more" }).click();
   await until("the second page has the others", async () => (await keys.count()) === 130);
   await page.close();
 });
@@ -438,7 +438,7 @@ test("values of Redis clients are shown by their type, with their expiry times",
     const shown = async (key, selector) => {
       const options = { viewport: { width: 390, height: 800 } };
       const page = await open(`keys/redis-0/${key}`, options, dev.urls[0]);
-      await page.getByText("asked all copies").waitFor();
+      await page.getByText("queried the replicas").waitFor();
       // The check of a thousand rows is slow.
       if (key !== "many") {
         await page.evaluate(axe);
@@ -446,16 +446,16 @@ test("values of Redis clients are shown by their type, with their expiry times",
         assert.deepEqual([...violations, ...page.errors], [], key);
       }
       const texts = await page.locator(selector).allTextContents();
-      const expiry = await page.getByText("It expires").allTextContents();
+      const expiry = await page.getByText("Expires in").allTextContents();
       await page.close();
       return [...texts, ...expiry.map((text) => text.split(",")[0])].join("|");
     };
-    assert.equal(await shown("text", ".key pre"), 'say "hi"\n<b>|It expires in 1 h');
+    assert.equal(await shown("text", ".key pre"), 'say "hi"\n<b>|Expires in 1 h');
     assert.match(await shown("bytes", ".key pre"), /^0000 +ff 00 41 +··A$/);
     assert.equal(await shown("ranks", ".items td"), "last|-inf|amy|9|bob|9|ada|10|top|inf");
-    assert.equal(await shown("recent", ".items td"), "0|b|1|a|2|b|It expires in 2 d");
+    assert.equal(await shown("recent", ".items td"), "0|b|1|a|2|b|Expires in 2 d");
     assert.equal(await shown("person", ".items td"), "name|Ada");
-    assert.equal(await shown("many", ".items caption"), "A set with 1,500 elements. These are the first 1,000.");
+    assert.equal(await shown("many", ".items caption"), "A set with 1,500 elements. Showing the first 1,000.");
   } finally {
     await dev.stop();
   }
@@ -469,7 +469,7 @@ test("the traffic page names the commands of Redis clients that were refused", a
     client.write(`${"BLPOP jobs 1\r\n".repeat(1000)}QUIT\r\n`);
     await once(client, "close");
     const page = await open("traffic", {}, dev.urls[0]);
-    await page.getByText("node-2 has refused 1,000 BLPOP").waitFor();
+    await page.getByText("node-2 rejected 1,000 BLPOP").waitFor();
     await page.evaluate(axe);
     const { violations } = await page.evaluate(() => globalThis.axe.run());
     assert.deepEqual([...violations, ...page.errors], []);
@@ -483,18 +483,18 @@ test("a newcomer stops a node, and lets two clients write at the same time", asy
   const dev = await startDev();
   try {
     const page = await open("try", {}, dev.urls[0]);
-    await page.getByRole("switch", { name: "node-2 runs" }).click();
+    await page.getByRole("switch", { name: "node-2 is running" }).click();
     await page.getByRole("switch", { name: "node-2 is stopped" }).waitFor();
     await page.getByRole("link", { name: "Cluster" }).click();
     await page.getByRole("heading", { name: "node-2 is down" }).waitFor();
     await page.getByRole("link", { name: "Try it" }).click();
     await page.getByRole("button", { name: "Write both" }).click();
     await page.getByText("Concurrent writes created 2 siblings").waitFor();
-    await page.getByText("does not answer").waitFor();
-    assert.equal(await page.getByText("has the value").count(), 2);
+    await page.getByRole("cell", { name: "unreachable" }).waitFor();
+    assert.equal(await page.getByText("in sync").count(), 2);
     await page.getByRole("link", { name: "Try it" }).click();
     await page.getByRole("switch", { name: "node-2 is stopped" }).click();
-    await page.getByRole("switch", { name: "node-2 runs" }).waitFor();
+    await page.getByRole("switch", { name: "node-2 is running" }).waitFor();
     await page.getByRole("link", { name: "Cluster" }).click();
     await page.getByRole("heading", { name: "All 3 nodes are up" }).waitFor();
     await page.close();
@@ -509,15 +509,15 @@ test("a region that is cut off is one event", async () => {
     const page = await open("try", {}, dev.urls[0]);
     await page.getByRole("switch", { name: "us is connected" }).click();
     await page.getByRole("link", { name: "Cluster" }).click();
-    await page.getByRole("heading", { name: "Region us cannot be reached" }).waitFor();
-    await page.getByText("3 nodes may still run").waitFor();
+    await page.getByRole("heading", { name: "Region us unreachable" }).waitFor();
+    await page.getByText("3 nodes may still be running").waitFor();
     assert.equal(await page.getByText("down", { exact: true }).count(), 0);
     await page.getByRole("link", { name: "Regions" }).click();
     await until("both directions are cut off", async () => {
-      return (await page.getByText("cut off", { exact: true }).count()) === 2;
+      return (await page.getByText("unreachable", { exact: true }).count()) === 2;
     });
     await page.getByRole("link", { name: "Try it" }).click();
-    await page.getByRole("switch", { name: "us is cut off" }).click();
+    await page.getByRole("switch", { name: "us is isolated" }).click();
     await page.getByRole("link", { name: "Cluster" }).click();
     await page.getByRole("heading", { name: "All 6 nodes are up" }).waitFor();
     await page.close();
@@ -543,7 +543,7 @@ test("a node that is killed is shown, with what that means", async () => {
   const began = Date.now();
   await page.getByRole("heading", { name: "node-3 is down" }).waitFor();
   console.log(`the page showed it ${Date.now() - began} ms after the end of the node`);
-  await page.getByText("Reads and writes go on").waitFor();
+  await page.getByText("Reads and writes remain available").waitFor();
   cluster.startNode(2);
   await page.getByRole("heading", { name: "All 3 nodes are up" }).waitFor();
   await page.close();

@@ -119,7 +119,7 @@ test("the console keeps an edit, and storing it keeps the write of another clien
     await editor.fill("mine");
     await editor.blur();
     await change();
-    await page.getByText("The key has changed since you began to edit.").waitFor();
+    await page.getByText("The key was modified while you were editing.").waitFor();
     assert.equal(await editor.inputValue(), "mine");
   };
   await editWhile(() => put("notes", "draft", "second"));
@@ -127,7 +127,7 @@ test("the console keeps an edit, and storing it keeps the write of another clien
   await shows(page, "second");
 
   await editWhile(() => put("notes", "draft", "third"));
-  await page.getByRole("button", { name: "Store" }).click();
+  await page.getByRole("button", { name: "Save" }).click();
   await page.getByText("Concurrent writes created 2 siblings").waitFor();
   await put("notes", "draft", "fourth");
   await shows(page, "fourth");
@@ -177,12 +177,12 @@ test("pages follow a key while their node is killed and started again", async ()
   await allShow("live");
 
   await cluster.killNode(0);
-  await console.getByText("The key may have changed.").waitFor();
+  await console.getByText("Live updates interrupted").waitFor();
   await put("news", "headline", "meanwhile");
   cluster.startNode(0);
   await until("the node is ready", () => isReady(cluster.urls[0]));
   await allShow("meanwhile");
-  await console.getByText("The key may have changed.").waitFor({ state: "detached" });
+  await console.getByText("Live updates interrupted").waitFor({ state: "detached" });
   for (const page of [console, withToken]) {
     assert.ok(
       [...page.streams].some((stream) => stream.headers()["last-event-id"]),
