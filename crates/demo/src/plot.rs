@@ -1,4 +1,4 @@
-//! Latency and lag over time, with the chapters marked.
+//! Latency and lag over time, with the chapters and workload pauses marked.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,8 @@ const NAMES_WIDTH: u32 = 120;
 const FONT: &str = "sans-serif";
 const INK: RGBColor = RGBColor(0x22, 0x22, 0x22);
 const FAINT: RGBColor = RGBColor(0xd8, 0xd8, 0xd8);
+const PAUSE_FILL: RGBAColor = RGBAColor(0x80, 0x80, 0x80, 0.2);
+const PAUSE_LABEL: &str = "load paused";
 
 /// A colour for each region. Colour-blind people can tell them apart (palette of Okabe and Ito).
 fn colour(region: Region) -> RGBColor {
@@ -50,13 +52,13 @@ fn draw(series: &Series, text: &mut String) -> Drawn {
         let typical = |all: &[f64]| median(all.iter().copied());
         (*region, by_second(points, typical))
     });
-    let title = "Writes with local_quorum in each region: median of each second";
+    let title = "Write latency at local_quorum (median per second)";
     panel(series, &above, title, "in", &latency.collect::<Vec<_>>())?;
     let lag = series.lag.iter().map(|((_, to), points)| {
         let most = |all: &[f64]| all.iter().copied().reduce(f64::max);
         (*to, by_second(points, most))
     });
-    let title = "Time until a write in one region appears in another, from each of the two others";
+    let title = "Replication lag per region pair (maximum per second)";
     panel(series, &below, title, "to", &lag.collect::<Vec<_>>())?;
     area.present()?;
     Ok(())
@@ -81,7 +83,9 @@ fn panel(series: &Series, area: &Area<'_>, title: &str, way: &str, lines: &[Line
     let end = all.map(|point| point.0).fold(1.0, f64::max);
     let least = points().map(|point| point.1).fold(f64::MAX, f64::min);
     let most = points().map(|point| point.1).fold(1.0, f64::max);
-    let (low, high) = (least.max(0.1) * 0.7, most * 2.5);
+    let low = least.max(0.1) * 0.7;
+    // The top of the logarithmic axis is reserved for the chapter titles.
+    let high = most * (most / low).powf(0.3);
     let (area, names) = area.split_horizontally(WIDTH - NAMES_WIDTH);
     let label = (FONT, 13).into_font().color(&INK);
     let mut chart = ChartBuilder::on(&area)
@@ -108,13 +112,22 @@ fn panel(series: &Series, area: &Area<'_>, title: &str, way: &str, lines: &[Line
             }
         })
         .draw()?;
+    for pause in series.pauses.iter().filter(|pause| pause.start < end) {
+        let corners = [(pause.start, low), (pause.end.min(end + 1.0), high)];
+        chart.draw_series([Rectangle::new(corners, PAUSE_FILL.filled())])?;
+        // The legend explains the bands that are too narrow for a label.
+        if pause.end - pause.start > end / 10.0 {
+            let position = (pause.start + end / 200.0, (low * high).sqrt());
+            chart.draw_series([Text::new(PAUSE_LABEL, position, label.clone())])?;
+        }
+    }
     for (at, number) in &series.chapters {
         let mark = PathElement::new([(*at, low), (*at, high)], INK.mix(0.5).stroke_width(1));
         chart.draw_series([mark])?;
-        // Labels alternate between two rows, because a chapter may be narrower than its label.
-        let down = if number % 2 == 0 { 0.07 } else { 0.01 };
+        // Labels rotate through three rows, because a chapter may be narrower than its label.
+        let down = 0.01 + 0.07 * f64::from((number - 1) % 3);
         let place = (*at + end / 200.0, high * (low / high).powf(down));
-        let name = chapters::in_short(*number);
+        let name = chapters::title(*number);
         chart.draw_series([Text::new(name, place, label.clone())])?;
     }
     for (region, points) in lines {
@@ -132,5 +145,31 @@ fn panel(series: &Series, area: &Area<'_>, title: &str, way: &str, lines: &[Line
         let name = format!("{way} {}", region.name());
         names.draw(&Text::new(name, (28, y - 6), label.clone()))?;
     }
+    names.draw(&Rectangle::new([(0, 100), (22, 112)], PAUSE_FILL.filled()))?;
+    names.draw(&Text::new(PAUSE_LABEL, (28, 100), label))?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::Shop;
+
+    #[tokio::test]
+    async fn chapters_and_pauses_are_labelled() {
+        let shop = Shop::new();
+        drop(shop.pause().await);
+        let mut series = shop.samples.all();
+        assert_eq!(series.pauses.len(), 1);
+
+        let points = vec![(1.0, 5.0), (20.0, 50.0)];
+        series.latency.insert(Region::Eu, points.clone());
+        series.lag.insert((Region::Eu, Region::Us), points);
+        series.chapters.push((2.0, 7));
+        series.pauses[0] = 2.0..19.0;
+        let plot = svg(&series).expect("the series has points");
+        assert!(plot.contains("7. Cross-region traffic"));
+        // Each panel labels the band and has a legend.
+        assert_eq!(plot.matches(PAUSE_LABEL).count(), 4);
+    }
 }

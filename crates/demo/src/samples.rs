@@ -1,6 +1,7 @@
 //! Measurements over time, for the live view and the plot.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,8 @@ pub(crate) struct Series {
     pub(crate) lag: BTreeMap<Pair, Vec<Point>>,
     /// When each chapter began.
     pub(crate) chapters: Vec<(f64, u8)>,
+    /// When the demo paused its clients, in seconds since the start.
+    pub(crate) pauses: Vec<Range<f64>>,
 }
 
 #[derive(Debug)]
@@ -62,6 +65,12 @@ impl Samples {
     pub(crate) fn chapter(&self, number: u8) {
         let now = self.now();
         self.lock().chapters.push((now, number));
+    }
+
+    /// Records a workload pause that ends now.
+    pub(crate) fn record_pause(&self, start: Instant) {
+        let pause = start.duration_since(self.began).as_secs_f64()..self.now();
+        self.lock().pauses.push(pause);
     }
 
     pub(crate) fn all(&self) -> Series {

@@ -93,6 +93,20 @@ pub(crate) struct Shop {
     next: AtomicU64,
 }
 
+/// Keeps all clients paused. Dropping it resumes them, and records the pause for the plot.
+#[derive(Debug)]
+pub(crate) struct PauseGuard<'a> {
+    _lock: RwLockWriteGuard<'a, ()>,
+    samples: &'a Samples,
+    start: Instant,
+}
+
+impl Drop for PauseGuard<'_> {
+    fn drop(&mut self) {
+        self.samples.record_pause(self.start);
+    }
+}
+
 impl Shop {
     pub(crate) fn new() -> Shop {
         Shop {
@@ -104,8 +118,12 @@ impl Shop {
     }
 
     /// Waits for the operations in progress, and blocks new ones until the guard is dropped.
-    pub(crate) async fn pause(&self) -> RwLockWriteGuard<'_, ()> {
-        self.open.write().await
+    pub(crate) async fn pause(&self) -> PauseGuard<'_> {
+        PauseGuard {
+            _lock: self.open.write().await,
+            samples: &self.samples,
+            start: Instant::now(),
+        }
     }
 
     /// A unique text.

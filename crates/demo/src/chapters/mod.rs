@@ -15,53 +15,45 @@ use crate::story::Story;
 /// The last chapter.
 pub(crate) const LAST: u8 = 8;
 
-/// For each chapter: its label in the plot, its heading, and what to look at.
-const CHAPTERS: [(&str, &str, &str); LAST as usize] = [
+/// The title of each chapter, and what to look at.
+const CHAPTERS: [(&str, &str); LAST as usize] = [
     (
-        "1 levels",
-        "What each level costs",
+        "Consistency levels",
         "Look at local_quorum: it waits for no other region.",
     ),
     (
-        "2 one write",
-        "One write on its way",
+        "Replication lag",
         "Look at how little is added to the delay of the link.",
     ),
     (
-        "3 ap is cut off",
-        "ap is cut off",
+        "Region ap isolated",
         "Look at both sides: they keep accepting writes, and their values diverge.",
     ),
     (
-        "4 the link heals",
-        "The link heals",
+        "Partition healed",
         "Look at the sum and at the profile: nothing that either side wrote is lost.",
     ),
     (
-        "5 data for eu only",
-        "Data that may only be in eu",
+        "Data residency",
         "Look at the disks of the other regions, while a node in eu is down.",
     ),
     (
-        "6 us is lost",
-        "us is lost",
+        "Region us down",
         "Look at its clients: they continue in another region, and see what they wrote.",
     ),
     (
-        "7 bytes",
-        "Bytes between regions",
+        "Cross-region traffic",
         "Look at the bytes for each put: six of the nine copies are in other regions.",
     ),
     (
-        "8 move",
-        "A replica set moves from eu to us",
+        "Keyspace relocation",
         "Look at the conditional writes: none fails, and they are fast in the home region.",
     ),
 ];
 
-/// The label of a chapter in the plot.
-pub(crate) fn in_short(number: u8) -> &'static str {
-    CHAPTERS[usize::from(number) - 1].0
+/// The numbered title of a chapter, for the terminal and the plot.
+pub(crate) fn title(number: u8) -> String {
+    format!("{number}. {}", CHAPTERS[usize::from(number) - 1].0)
 }
 
 /// The chapters to run when the user asks for this one. Chapter 4 heals the partition that chapter
@@ -79,9 +71,9 @@ pub(crate) fn selected(chapter: Option<u8>) -> Vec<u8> {
 /// # Errors
 /// Describes which expectation of the chapter failed.
 pub(crate) async fn run(story: &mut Story, number: u8) -> Result<(), String> {
-    let (_, heading, look) = CHAPTERS[usize::from(number) - 1];
+    let (_, look) = CHAPTERS[usize::from(number) - 1];
     story.view.print_line("");
-    let heading = style(format!("{number}. {heading}")).bold();
+    let heading = style(title(number)).bold();
     story.view.print_line(heading.to_string());
     story.view.print_paragraph(look);
     story.shop.samples.chapter(number);
