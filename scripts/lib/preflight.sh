@@ -41,7 +41,7 @@ find_obstacles() {
 # A new installation of Python or Node.js may be too old as well, so this comes after it.
 check_versions() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
-        skip "needs Python 3.11 or newer" redis http-api
+        skip "needs Python 3.11 or newer" redis http-api examples
     node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null ||
         skip "needs Node.js 18 or newer" redis http-api console
 }

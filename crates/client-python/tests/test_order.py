@@ -22,7 +22,7 @@ import pytest
 from quorate_client import Client, ConditionError, ProblemError, QuorateError
 
 GUIDE = Path(__file__).parents[3] / "docs/using/an-order.md"
-BUCKETS = ["carts", "orders", "open", "stock", "taken"]
+BUCKETS = ["shop-carts", "shop-orders", "shop-open", "shop-stock", "shop-taken"]
 STOCK = {"tea": 25, "milk": 40}
 
 # Customers buy one tea and two milks, again and again.
@@ -59,7 +59,7 @@ def shop(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
                 client.bucket(name).drop()
         module.__dict__["set_up"](client)
         for item, count in STOCK.items():
-            client.bucket("stock").counter(item).add(count)
+            client.bucket("shop-stock").counter(item).add(count)
         yield module
         for name in BUCKETS:
             client.bucket(name).drop()
@@ -80,7 +80,7 @@ def test_of_two_clicks_one_gets_the_cart(url: str, shop: Any) -> None:
             start = Barrier(2)
             clicks = [pool.submit(click, start) for _ in range(2)]
             assert sum(done.result() is not None for done in clicks) == 1
-            assert len(list(client.bucket("orders").keys("ada/"))) == count
+            assert len(list(client.bucket("shop-orders").keys("ada/"))) == count
             assert shop.buy(client, "ada") is None
 
 
@@ -95,10 +95,10 @@ def test_the_shop_can_be_killed_at_any_moment(url: str, shop: Any, tmp_path: Pat
 
     with Client(url, timeout=30) as client:
         shop.finish_open_orders(client)
-        assert list(client.bucket("open").keys()) == []
+        assert list(client.bucket("shop-open").keys()) == []
         sold = dict.fromkeys(STOCK, 0)
         states = []
-        for entry in client.bucket("orders").range():
+        for entry in client.bucket("shop-orders").range():
             order = entry.json()
             states.append(order["state"])
             for item, count in order["items"].items():
@@ -106,10 +106,10 @@ def test_the_shop_can_be_killed_at_any_moment(url: str, shop: Any, tmp_path: Pat
         assert "confirmed" in states
         assert set(states) <= {"confirmed", "sold out"}
         for item, count in STOCK.items():
-            left = client.bucket("stock").counter(item).get()
+            left = client.bucket("shop-stock").counter(item).get()
             assert left >= 0
             assert left + sold[item] == count, item
-            taken = client.bucket("taken").range(f"{item}/")
+            taken = client.bucket("shop-taken").range(f"{item}/")
             assert sum(entry.json() for entry in taken) == sold[item]
 
 
@@ -141,7 +141,7 @@ def test_the_last_item_is_sold_once_in_a_partition(shop: Any, regions: list[str]
 
     with Client(regions[0], timeout=30) as eu, Client(regions[1], timeout=30) as us:
         shop.set_up(eu)
-        eu.bucket("stock").counter("tea").add(1, w="all")
+        eu.bucket("shop-stock").counter("tea").add(1, w="all")
         shop.add_to_cart(eu, "ada", "tea")
         shop.add_to_cart(us, "bob", "tea")
         first, second = shop.buy(eu, "ada"), shop.buy(us, "bob")
@@ -155,5 +155,5 @@ def test_the_last_item_is_sold_once_in_a_partition(shop: Any, regions: list[str]
                     shop.finish(isolated, second)
 
         cut_off()
-        assert us.bucket("stock").counter("tea").get() == 0
+        assert us.bucket("shop-stock").counter("tea").get() == 0
         assert not shop.finish(us, second)

@@ -1,10 +1,9 @@
-//! Runs the examples of the client, and the code with which its documentation begins.
+//! Checks the results of the client's example programs.
 
 use std::time::Duration;
 
-use quorate_client::{Client, Error, Kind};
+use quorate_client::Error;
 use quorate_testing::Cluster;
-use serde::{Deserialize, Serialize};
 
 #[allow(dead_code, unreachable_pub)]
 #[path = "../../client/examples/cart.rs"]
@@ -22,51 +21,24 @@ mod presence;
 #[path = "../../client/examples/sessions.rs"]
 mod sessions;
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-struct User {
-    name: String,
-    age: u8,
-}
-
-fn merge(siblings: Vec<User>) -> User {
-    siblings
-        .into_iter()
-        .max_by_key(|user| user.age)
-        .expect("the key has a value")
-}
-
-/// The code at the beginning of the client's documentation.
-async fn first_lines(client: &Client, user: &User) -> Result<Option<User>, Error> {
-    let carts = client.bucket("carts").kind(Kind::Set).ensure().await?;
-    carts.set("ada").add("milk").await?;
-
-    let users = client.bucket("users");
-    let put = users.put_json("ada", &user).ttl(Duration::from_secs(3600));
-    put.w(2).await?;
-    let read: Option<User> = users.get_json("ada").await?;
-    users.update_json("ada", merge).await?;
-    Ok(read)
-}
-
-#[tokio::test]
-async fn the_first_lines_of_the_documentation_can_be_repeated() -> Result<(), Error> {
-    let cluster = Cluster::start(3);
-    let user = User {
-        name: "Ada".to_owned(),
-        age: 36,
-    };
-    for _ in 0..2 {
-        let read = first_lines(&cluster.client(), &user).await?;
-        assert_eq!(read, Some(user.clone()));
+#[test]
+fn a_stale_sibling_does_not_resurrect_a_removed_cart_item() {
+    let mut phone = cart::Cart::new();
+    cart::set_quantity(&mut phone, "tea", 5);
+    let mut laptop = phone.clone();
+    cart::set_quantity(&mut phone, "tea", 0);
+    cart::set_quantity(&mut laptop, "milk", 1);
+    for siblings in [vec![phone.clone(), laptop.clone()], vec![laptop, phone]] {
+        let merged = cart::merge(siblings);
+        assert_eq!((merged["tea"].quantity, merged["milk"].quantity), (0, 1));
     }
-    Ok(())
 }
 
 #[tokio::test]
 async fn the_examples_do_what_they_say() -> Result<(), Error> {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let cart = cart::run(&client).await?.expect("it was filled");
+    let cart = cart::run(&client).await?;
     assert!(cart.keys().eq(["eggs", "milk"]), "{cart:?}");
     assert_eq!(page_views::run(&client).await?, 10);
     assert_eq!(page_views::run(&client).await?, 20);
