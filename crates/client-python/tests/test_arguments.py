@@ -45,6 +45,9 @@ CALLS: dict[str, Call] = {
     "ensure": lambda c, **o: c.bucket("b").ensure(**o),
     "batch": lambda c, **o: c.batch([], **o),
     "operation": lambda c, **o: c.batch([{"op": "put", "bucket": "b", "key": "k", **o}]),
+    "counter.get": lambda c, **o: c.bucket("b").counter("k").get(**o),
+    "map.get": lambda c, **o: c.bucket("b").map("k").get(**o),
+    "persist": lambda c, **o: c.bucket("b").persist("k", **o),
     "counter.add": lambda c, **o: c.bucket("b").counter("k").add(5, **o),
     "counter.incr": lambda c, **o: c.bucket("b").counter("k").incr(**o),
     "counter.decr": lambda c, **o: c.bucket("b").counter("k").decr(**o),
@@ -110,6 +113,27 @@ def test_none_turns_nothing_off(method: str) -> None:
     # `json=None` stores the value `null`.
     names = [*(set(VALUES) - OPTIONAL - {"json"}), "if_mach"]
     assert [name for name in names if recorder.sent(CALLS[method], **{name: None})] == []
+
+
+@pytest.mark.parametrize("method", sorted(CALLS.keys() - {"ensure", "operation"}))
+def test_all_reads_and_all_writes_share_their_options(method: str) -> None:
+    is_read = "get" in method or method in ("keys", "range", "show")
+    expected = quorate_client.ReadOptions if is_read else quorate_client.WriteOptions
+    recorder, call = Recorder(), CALLS[method]
+    for name in quorate_client.WriteOptions.__optional_keys__:
+        is_accepted = bool(recorder.sent(call, **{name: VALUES[name]}))
+        assert is_accepted == (name in expected.__optional_keys__), name
+
+
+def test_the_read_after_an_increment_uses_its_options() -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
+        assert request.url.params["sloppy"] == "false"
+        assert int(request.url.params["timeout"].removesuffix("ms")) > 5_000
+        is_read = request.method == "GET"
+        return httpx.Response(200, json={"value": 7, "context": "c"} if is_read else {})
+
+    client = Client("http://a", transport=httpx.MockTransport(respond))
+    assert client.bucket("b").counter("k").incr(sloppy=False, timeout=60) == 7
 
 
 def test_an_empty_end_is_sent() -> None:

@@ -100,6 +100,32 @@ def test_siblings_are_kept_until_their_context_replaces_them(client: Client, key
     assert not bucket.get(key)
 
 
+def test_ranges_and_multi_gets_resolve_siblings(client: Client, key: str) -> None:
+    bucket = client.bucket(BUCKET)
+    for suffix, value in [("a", 1), ("a", 2), ("b", 5)]:
+        bucket.put_json(key + suffix, value, context="none")
+    for first, second in (bucket.range(key), bucket.get_all([key + "a", key + "b"]).values()):
+        assert (first.json(resolve=sum), second.json(resolve=sum), second.text()) == (3, 5, "5")
+        with pytest.raises(SiblingsError):
+            first.text()
+
+
+def test_inapplicable_arguments_are_errors(client: Client, key: str) -> None:
+    bucket = client.bucket(BUCKET)
+    person = client.bucket(f"{BUCKET}-maps").ensure(kind="map").map(key)
+    calls: list[Callable[[], object]] = [
+        lambda: list(bucket.range(key, sloppy=True)),
+        lambda: bucket.update_json(key, len, ttl=60, ttl_if_new=60),
+        lambda: bucket.put(key, "x", if_absent=True, if_present=True),
+        lambda: person.update({"name": "Ada"}),
+        lambda: person.remove("name"),
+    ]
+    for call in calls:
+        with pytest.raises(ProblemError) as raised:
+            call()
+        assert raised.value.status in (400, 422)
+
+
 def test_equal_siblings_count_as_one_value(client: Client, key: str) -> None:
     bucket = client.bucket(BUCKET)
     before = bucket.get(key).context

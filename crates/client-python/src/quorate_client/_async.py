@@ -27,7 +27,6 @@ from ._errors import (
     ContendedError,
     NoAnswerError,
     QuorateError,
-    SiblingsError,
     lacks_primary,
     problem,
 )
@@ -219,14 +218,7 @@ class AsyncBucket:
         If the key has several values, this returns `resolve(values)`, and without `resolve`, it
         raises `SiblingsError`. Raises `ValueError` if a value is not JSON.
         """
-        found = await self.get(key, **options)
-        try:
-            value = found.one()
-        except SiblingsError:
-            if resolve is None:
-                raise
-            return resolve([_values.decode_json(key, value) for value in found.siblings])
-        return value and _values.decode_json(key, value)
+        return (await self.get(key, **options)).json(resolve=resolve)
 
     async def get_all(
         self, keys: Iterable[str], **options: Unpack[ReadOptions]
@@ -315,7 +307,7 @@ class AsyncBucket:
         except QuorateError as error:
             if not lacks_primary(error) or options.get("pr") is not None:
                 raise
-            properties = await self.properties()
+            properties = await self._manage("GET", params={"timeout": _left(deadline)})
             if (properties["kind"], properties["pr"]) != ("register", 0):
                 raise
             no_primary = error
@@ -336,7 +328,7 @@ class AsyncBucket:
     ) -> T:
         """Reads and writes until no other write comes first."""
         waits = options.get("pr") is not None
-        reads: Any = {name: options[name] for name in ("r", "pr", "sloppy") if name in options}
+        reads = _read_options(options, deadline)
         pause_max = UPDATE_PAUSE_FIRST_S
         while True:
             reads["timeout"] = _left(deadline)
@@ -637,16 +629,19 @@ class AsyncCounter(AsyncTyped):
         it again with the same `op_id` and `again=True`, within a minute.
         """
         check_options(options, AddOptions)
+        deadline = self._bucket._client._sender.deadline(options)
         changing: Any = {**options, "return_body": True}
         operation = {"increment": by, **_moved(changing, "min", "max")}
         changed = await self._change(changing, operation)
         # The answer lacks the number if another client has deleted the counter, or if the node had
         # no memory for it.
+        reads = _read_options(options, deadline)
         try:
-            number = Counted(self._select(changed) or 0) if changed else Counted(await self.get())
+            value = self._select(changed) if changed else await self.get(**reads)
         except QuorateError as error:
             text = f"the number was added, but the counter cannot be read: {error}"
             raise NoAnswerError(text, may_have_happened=True) from error
+        number = Counted(value or 0)
         number.fencing_token = changed.fencing_token
         return number
 
@@ -755,6 +750,12 @@ def _merged(found: Found, merge: Callable[[list[Any]], T]) -> T:
             "the new value"
         )
     return merged
+
+
+def _read_options(options: Mapping[str, Any], deadline: float) -> Any:
+    """The options for a read that is part of a write."""
+    shared = {name: options[name] for name in ReadOptions.__optional_keys__ if name in options}
+    return {**shared, "timeout": _left(deadline)}
 
 
 def _left(deadline: float) -> float:

@@ -142,6 +142,7 @@ class Sender:
         self, pool: Pool, url: str, request: Request, left_s: float, limits: httpx.Timeout
     ) -> httpx.Response:
         params = {name: value for name, value in request.params.items() if value is not None}
+        params.pop("timeout", None)
         if request.takes_timeout:
             params["timeout"] = f"{max(1, int(left_s * 1000))}ms"
         request_id = secrets.token_hex(16)

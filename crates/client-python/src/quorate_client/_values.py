@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -69,13 +69,28 @@ class Found:
             raise SiblingsError(self)
         return self.siblings[0] if self.siblings else None
 
-    def json(self) -> Any:
-        """The value, read as JSON, or the content of a counter, set or map.
+    def text(self) -> str | None:
+        """Decodes the value as UTF-8. Returns `None` if the key does not exist.
 
-        Raises `SiblingsError` if the key has several values, and `ValueError` if the value is not
-        JSON.
+        Raises `SiblingsError` for conflicting siblings, and `TypeError` for a CRDT.
         """
+        if self.typed is not None:
+            raise TypeError(f"wrong value type: '{self.key}' is a CRDT; use json()")
         value = self.one()
+        return value.text() if value else None
+
+    def json(self, *, resolve: Callable[[list[Any]], Any] | None = None) -> Any:
+        """Decodes the value as JSON, or returns the CRDT's value. `None` if the key does not exist.
+
+        For conflicting siblings, returns `resolve(values)`, or raises `SiblingsError` without
+        `resolve`. Raises `ValueError` for invalid JSON.
+        """
+        try:
+            value = self.one()
+        except SiblingsError:
+            if resolve is None:
+                raise
+            return resolve([decode_json(self.key, sibling) for sibling in self.siblings])
         return decode_json(self.key, value) if value else self.typed
 
 
