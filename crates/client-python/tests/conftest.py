@@ -11,7 +11,6 @@ from typing import Any, cast
 from urllib.request import urlopen
 
 import pytest
-
 from quorate_client import AsyncBucket, AsyncClient, AsyncWatch, Client, _async, _cluster
 
 
@@ -63,7 +62,7 @@ class Awaited:
             return Awaited(result, self._loop)
         if isinstance(result, AsyncIterator):
             return iter(self._loop.run_until_complete(collect(result)))
-        if isinstance(result, (AsyncClient, AsyncBucket, _async.AsyncTyped)):
+        if isinstance(result, (AsyncClient, AsyncBucket, _async.AsyncCrdtHandle)):
             return Awaited(result, self._loop)
         return result
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import httpx
 import pytest
-
 import quorate_client
 from quorate_client import Client, Session
 
@@ -41,7 +40,7 @@ CALLS: dict[str, Call] = {
     "expire": lambda c, **o: c.bucket("b").expire("k", 5, **o),
     "keys": lambda c, **o: list(c.bucket("b").keys(**o)),
     "range": lambda c, **o: list(c.bucket("b").range(**o)),
-    "show": lambda c, **o: c.bucket("b").show("k", **o),
+    "get_crdt": lambda c, **o: c.bucket("b").get_crdt("k", **o),
     "ensure": lambda c, **o: c.bucket("b").ensure(**o),
     "batch": lambda c, **o: c.batch([], **o),
     "operation": lambda c, **o: c.batch([{"op": "put", "bucket": "b", "key": "k", **o}]),
@@ -117,7 +116,7 @@ def test_none_turns_nothing_off(method: str) -> None:
 
 @pytest.mark.parametrize("method", sorted(CALLS.keys() - {"ensure", "operation"}))
 def test_all_reads_and_all_writes_share_their_options(method: str) -> None:
-    is_read = "get" in method or method in ("keys", "range", "show")
+    is_read = "get" in method or method in ("keys", "range")
     expected = quorate_client.ReadOptions if is_read else quorate_client.WriteOptions
     recorder, call = Recorder(), CALLS[method]
     for name in quorate_client.WriteOptions.__optional_keys__:

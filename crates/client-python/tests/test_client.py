@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from quorate_client import (
     BatchError,
     BatchOperation,
@@ -86,7 +85,7 @@ def test_siblings_are_kept_until_their_context_replaces_them(client: Client, key
     bucket.put_json(key, ["eggs"], context=before, ttl="1h", meta={"from": "phone"})
     with pytest.raises(SiblingsError) as raised:
         bucket.get_json(key)
-    found = raised.value.found
+    found = raised.value.entry
     assert sorted(value.json() for value in found.siblings) == [["eggs"], ["milk"]]
     assert {value.meta.get("from") for value in found.siblings} == {None, "phone"}
     assert bucket.get_json(key, resolve=adding()) == ["eggs", "milk"]
@@ -168,9 +167,9 @@ def test_a_touch_keeps_a_value_for_longer(client: Client, key: str) -> None:
 def test_counters_sets_and_maps_expire(client: Client, key: str) -> None:
     bucket = client.bucket(f"{BUCKET}-sets").ensure(kind="set")
     bucket.set(key).add("a", ttl_if_new="1h")
-    first = bucket.show(key)
+    first = bucket.get_crdt(key)
     bucket.set(key).add("b", ttl_if_new="2h")
-    second = bucket.show(key)
+    second = bucket.get_crdt(key)
     assert first and first.expires and second and second.expires == first.expires
     assert [entry.expires for entry in bucket.range(key)] == [first.expires]
     assert bucket.set(key).get(touch="2h") == {"a", "b"}
@@ -178,7 +177,7 @@ def test_counters_sets_and_maps_expire(client: Client, key: str) -> None:
     assert third and third.expires and third.expires > first.expires
     assert bucket.expire(key, "1h")
     bucket.set(key).add("d", ttl="none")
-    last = bucket.show(key)
+    last = bucket.get_crdt(key)
     assert last and last.value == ["a", "b", "c", "d"] and last.expires is None
 
 
@@ -326,7 +325,7 @@ def test_sets(client: Client, key: str) -> None:
     bucket = client.bucket(f"{BUCKET}-sets").ensure(kind="set")
     tags = bucket.set(key)
     tags.add("rust", "databases")
-    shown = bucket.show(key)
+    shown = bucket.get_crdt(key)
     assert shown and shown.value == ["databases", "rust"]
     tags.remove("rust")
     tags.add("rust")
@@ -334,7 +333,7 @@ def test_sets(client: Client, key: str) -> None:
     tags.remove("rust", context=shown.context)
     assert tags.get() == {"rust", "databases"}
     tags.delete()
-    assert tags.get() == set() and bucket.show(key) is None
+    assert tags.get() == set() and bucket.get_crdt(key) is None
 
 
 def test_maps(client: Client, key: str) -> None:
@@ -393,7 +392,7 @@ def test_counters_sets_and_maps_have_conditions(client: Client, key: str) -> Non
     tags.add("rust", if_absent=True)
     with pytest.raises(ConditionError):
         tags.add("python", if_absent=True)
-    first = bucket.show(key)
+    first = bucket.get_crdt(key)
     assert first
     tags.add("python", if_match=first.context)
     with pytest.raises(ConditionError) as raised:
@@ -405,7 +404,7 @@ def test_counters_sets_and_maps_have_conditions(client: Client, key: str) -> Non
     second = bucket.get_all([key])[key]
     delete: Any = {"op": "delete", "bucket": bucket.name, "key": key, "if_match": second.context}
     client.batch([delete])
-    assert bucket.show(key) is None
+    assert bucket.get_crdt(key) is None
 
 
 def test_an_atomic_batch_can_write_to_several_buckets(client: Client, key: str) -> None:
@@ -532,8 +531,8 @@ def test_contexts_and_conditions_are_texts(client: Client, key: str) -> None:
         with pytest.raises(TypeError, match=explanation):
             client.batch([operation])
 
-    refused("the `context` of an earlier answer, not the whole Found", context=found)
-    refused(r"found.one\(\).dot, .* not Found", if_match=found)
+    refused("the `context` of an earlier answer, not the whole Entry", context=found)
+    refused(r"found.one\(\).dot, .* not Entry", if_match=found)
     refused(r"found.one\(\).dot, .* not Value", if_match=found.one())
     refused(r"found.one\(\).dot, .* not NoneType", if_match=None)
     assert bucket.get(key) == found

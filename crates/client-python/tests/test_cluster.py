@@ -7,7 +7,6 @@ import json
 from pathlib import Path
 
 import pytest
-
 from quorate_client import Client, _cluster
 
 

@@ -6,9 +6,8 @@ from typing import Any
 
 import httpx
 import pytest
-from test_sending import Nodes, refusal
-
 from quorate_client import ProblemError, Session
+from test_sending import Nodes, refusal
 
 NEW: dict[str, Any] = {"new_member": {"a": [1]}}
 
@@ -24,7 +23,7 @@ def test_new_members_and_texts_are_ignored() -> None:
     assert first == second and (first.text(), first.dot) == ("x", "d")
 
     nodes = Nodes(answer(type="queue", value=["x"], context="c"))
-    shown = nodes.client.bucket("b").show("k")
+    shown = nodes.client.bucket("b").get_crdt("k")
     assert shown and (shown.value, shown.context) == (["x"], "c")
 
     nodes = Nodes(answer(keys=["k"], next=None))

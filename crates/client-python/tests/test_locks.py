@@ -17,7 +17,6 @@ from typing import Any
 
 import httpx
 import pytest
-
 from quorate_client import AsyncClient, Bucket, Client, LockedError, LockLostError
 
 GUIDE = Path(__file__).parents[3] / "docs/using/consistency.md"

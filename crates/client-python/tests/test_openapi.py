@@ -6,7 +6,6 @@ import re
 from typing import Any
 
 import httpx
-
 from quorate_client import (
     BatchOperation,
     BucketProperties,
@@ -31,7 +30,7 @@ def use_every_method(client: Client, key: str) -> None:
     list(client.bucket("client-test").keys(key, after=key, limit=1, **READ))
     bucket = session.bucket("client-test-counters").ensure(kind="counter")
     bucket.counter(key).add(1, max=5, ttl_if_new="1h", **WRITE)
-    shown = bucket.show(key, touch="1h", **READ)
+    shown = bucket.get_crdt(key, touch="1h", **READ)
     assert shown
     bucket.counter(key).add(1, if_match=shown.context)
     bucket.counter(key).delete(context=shown.context)

@@ -18,7 +18,6 @@ from typing import Any
 
 import httpx
 import pytest
-
 from quorate_client import Client, ConditionError, ProblemError, QuorateError
 
 GUIDE = Path(__file__).parents[3] / "docs/using/an-order.md"

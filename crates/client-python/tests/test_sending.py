@@ -11,8 +11,7 @@ from typing import Any, Union
 
 import httpx
 import pytest
-
-from quorate_client import Client, NoAnswerError, ProblemError, _sending
+from quorate_client import Client, NoResponseError, ProblemError, _sending
 
 Answer = Union[httpx.Response, Exception]
 
@@ -75,7 +74,7 @@ def test_the_next_node_is_asked_if_one_has_changed_nothing(failure: Answer) -> N
 @pytest.mark.parametrize("failure", [TIMEOUT, LOST, httpx.Response(502, text="a proxy")])
 def test_a_put_that_may_have_happened_is_not_repeated(failure: Answer) -> None:
     nodes = Nodes(failure, STORED)
-    with pytest.raises((NoAnswerError, ProblemError)) as raised:
+    with pytest.raises((NoResponseError, ProblemError)) as raised:
         put(nodes.client)
     assert raised.value.may_have_happened and raised.value.is_retryable
     assert nodes.hosts() == "a"
@@ -104,7 +103,7 @@ def test_an_increment_is_repeated_under_the_same_id() -> None:
 )
 def test_a_write_whose_duplicate_could_undo_a_later_one_is_sent_once(write: Any) -> None:
     nodes = Nodes(LOST, COUNTED)
-    with pytest.raises(NoAnswerError) as raised:
+    with pytest.raises(NoResponseError) as raised:
         write(nodes.client.bucket("b"))
     assert raised.value.may_have_happened
     assert nodes.hosts() == "a"
@@ -120,7 +119,7 @@ def test_an_error_tells_of_an_earlier_attempt_that_may_have_happened() -> None:
 
 def test_a_retry_that_is_out_of_bounds_leaves_the_outcome_unknown() -> None:
     nodes = Nodes(LOST, refusal(412))
-    with pytest.raises(NoAnswerError) as raised:
+    with pytest.raises(NoResponseError) as raised:
         nodes.client.bucket("b").counter("k").decr(min=0)
     assert raised.value.may_have_happened
     assert nodes.hosts() == "ab"
@@ -128,7 +127,7 @@ def test_a_retry_that_is_out_of_bounds_leaves_the_outcome_unknown() -> None:
 
 def test_a_change_with_a_condition_is_not_repeated() -> None:
     nodes = Nodes(LOST, COUNTED)
-    with pytest.raises(NoAnswerError) as raised:
+    with pytest.raises(NoResponseError) as raised:
         nodes.client.bucket("b").counter("k").incr(if_match="context")
     assert raised.value.may_have_happened
     assert nodes.hosts() == "a"
@@ -139,7 +138,7 @@ def test_a_counter_without_a_number_in_its_answer_is_read() -> None:
     nodes = Nodes(httpx.Response(204), COUNTED)
     increment(nodes.client)
     nodes = Nodes(httpx.Response(204), refusal(403))
-    with pytest.raises(NoAnswerError) as raised:
+    with pytest.raises(NoResponseError) as raised:
         increment(nodes.client)
     assert raised.value.may_have_happened
 
@@ -160,18 +159,18 @@ def test_a_node_that_hangs_is_left_soon(hung: str, url: str, key: str) -> None:
     with Client(hung, url) as client:
         client.bucket("client-test-counters").ensure(kind="counter").counter(key).incr()
     # The node may have carried out the put, and a second one could replace a later value.
-    with Client(hung, url, timeout=0.5) as client, pytest.raises(NoAnswerError) as raised:
+    with Client(hung, url, timeout=0.5) as client, pytest.raises(NoResponseError) as raised:
         client.bucket("client-test").put(key, "x")
     assert raised.value.may_have_happened
 
 
 def test_slow_requests_get_more_time() -> None:
     nodes = Nodes(FOUND)
-    usual_s = nodes.client._inner._sender._usual_s
-    usual_s["GET", 5] = 0.1
+    latency_s = nodes.client._inner._sender._latency_s
+    latency_s["GET", 5] = 0.1
     nodes.client.bucket("b").get("k")
     assert nodes.requests[0].extensions["timeout"]["read"] == pytest.approx(0.4)
-    assert usual_s["GET", 5] < 0.1
+    assert latency_s["GET", 5] < 0.1
 
 
 def test_no_proxy_is_used_for_this_machine(
@@ -184,11 +183,11 @@ def test_no_proxy_is_used_for_this_machine(
     with Client(url) as client:
         assert not client.bucket("client-test").get(key)
     with Client("http://node-1.invalid", timeout=0.2) as client:
-        with pytest.raises(NoAnswerError, match="refused"):
+        with pytest.raises(NoResponseError, match="refused"):
             client.bucket("client-test").get(key)
     monkeypatch.setenv("NO_PROXY", "node-1.invalid")
     with Client("http://node-1.invalid", timeout=0.2) as client:
-        with pytest.raises(NoAnswerError, match="ame"):
+        with pytest.raises(NoResponseError, match="ame"):
             client.bucket("client-test").get(key)
 
 
@@ -223,7 +222,7 @@ def test_an_answer_to_another_request_is_not_returned() -> None:
         nodes.client.bucket("b").get("k")
     assert nodes.hosts() == "ab"
     nodes = Nodes(other)
-    with pytest.raises(NoAnswerError, match="another request") as raised:
+    with pytest.raises(NoResponseError, match="another request") as raised:
         put(nodes.client)
     assert raised.value.may_have_happened
 
@@ -239,7 +238,8 @@ def test_the_refusal_of_the_only_node_in_reach_is_the_answer() -> None:
     assert nodes.hosts() == "abc" + "cab"
     # The client connects to each further node for twice as long, so it soon knows that one is down.
     limits = [request.extensions["timeout"]["connect"] for request in nodes.requests]
-    assert limits[:2] == limits[3:5] == [_sending.PATIENCE_MIN_S, 2 * _sending.PATIENCE_MIN_S]
+    first = _sending.ATTEMPT_TIMEOUT_MIN_S
+    assert limits[:2] == limits[3:5] == [first, 2 * first]
 
 
 @pytest.mark.parametrize("status", [400, 429, 500, 507])

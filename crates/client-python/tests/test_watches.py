@@ -20,12 +20,11 @@ from typing import Any
 
 import httpx
 import pytest
-
 from quorate_client import (
     AsyncClient,
     Client,
-    Found,
-    NoAnswerError,
+    Entry,
+    NoResponseError,
     ProblemError,
     QuorateError,
     _sending,
@@ -50,7 +49,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
-def contents(changes: dict[str, Found]) -> dict[str, Any]:
+def contents(changes: dict[str, Entry]) -> dict[str, Any]:
     return {key: found.json() for key, found in changes.items()}
 
 
@@ -58,7 +57,7 @@ def test_a_key_is_followed_until_it_expires(client: Client, key: str) -> None:
     bucket = client.bucket("client-test")
     key = f"../{key} ?ü"
     with closing(bucket.watch(key)) as watch:
-        assert next(watch) == Found(key, [], "none")
+        assert next(watch) == Entry(key, [], "none")
         # These characters end a line for Python. The large value has many chunks.
         for value in ("a\n\nb\u2028c\x85d", b"\xff\x00", "é" * 200_000):
             bucket.put(key, value, meta={"by": "ada"}, w="all")
@@ -127,7 +126,7 @@ def test_the_feature_flags_of_the_guide_follow_the_cluster(
             settings.put_json(f"flags/{key}-new", False, context="none")
             until(lambda: not names["is_on"](f"{key}-new"))
 
-    def revoked() -> Iterator[dict[str, Found]]:
+    def revoked() -> Iterator[dict[str, Entry]]:
         yield {}
         raise QuorateError("the token was revoked")
 
@@ -304,7 +303,7 @@ def test_only_a_lasting_problem_ends_a_watch(connect: Connect, streams: Streams)
 def test_a_silent_connection_is_replaced(
     connect: Connect, streams: Streams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_sending, "SILENCE_MAX_S", 0.5)
+    monkeypatch.setattr(_sending, "STREAM_IDLE_TIMEOUT_S", 0.5)
     # A busy machine may need several attempts for each value.
     streams.answers = [value("k", 1) + ready() + SILENCE] * 100
     with closing(connect(streams.url, timeout=60).bucket("b").watch("k")) as watch:
@@ -318,7 +317,7 @@ def test_a_watch_that_cannot_begin_says_why(connect: Connect, streams: Streams) 
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         client = connect(f"http://127.0.0.1:{unused.getsockname()[1]}", timeout=0.1)
-        with pytest.raises(NoAnswerError, match="cannot begin"):
+        with pytest.raises(NoResponseError, match="cannot begin"):
             next(client.bucket("b").watch("k"))
     streams.answers = [200]
     with pytest.raises(QuorateError, match="sends no events"):
@@ -328,7 +327,7 @@ def test_a_watch_that_cannot_begin_says_why(connect: Connect, streams: Streams) 
 def test_another_thread_ends_a_waiting_loop(
     streams: Streams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_sending, "SILENCE_MAX_S", 3_600)
+    monkeypatch.setattr(_sending, "STREAM_IDLE_TIMEOUT_S", 3_600)
     streams.answers = [ready() + SILENCE]
     watch = Client(streams.url).bucket("b").watch("k")
     assert not next(watch)
@@ -340,7 +339,7 @@ def test_another_thread_ends_a_waiting_loop(
 def test_a_cancelled_task_loses_nothing_and_another_task_ends_a_loop(
     streams: Streams, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_sending, "SILENCE_MAX_S", 3_600)
+    monkeypatch.setattr(_sending, "STREAM_IDLE_TIMEOUT_S", 3_600)
     streams.answers = [ready() + SILENCE, value("k", 1) + ready() + SILENCE]
 
     async def follow() -> None:

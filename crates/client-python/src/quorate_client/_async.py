@@ -24,8 +24,8 @@ from . import _values
 from ._errors import (
     BatchError,
     ConditionError,
-    ContendedError,
-    NoAnswerError,
+    ContentionError,
+    NoResponseError,
     QuorateError,
     lacks_primary,
     problem,
@@ -33,12 +33,12 @@ from ._errors import (
 from ._lock import LEASE_DEFAULT_S, AsyncLock
 from ._pool import REQUESTS_MAX, Pool, http_options
 from ._requests import (
-    AddOptions,
     BatchOperation,
     BucketProperties,
-    ChangeOptions,
     ConditionalOptions,
+    CrdtUpdateOptions,
     GetOptions,
+    IncrementOptions,
     PutOptions,
     ReadOptions,
     Request,
@@ -46,23 +46,23 @@ from ._requests import (
     Ttl,
     WriteOptions,
     check_options,
-    counts,
     duration,
     duration_ms,
     encode_ttls,
+    has_increment,
     new_op_id,
     path,
 )
-from ._sending import Sender, checked_urls
+from ._sending import Sender, resolve_urls
 from ._session import Session
-from ._values import Changed, Counted, Found, Shown, Written
+from ._values import CrdtValue, Entry, IncrementResult, PutResult, UpdateResult
 from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 T = TypeVar("T")
-TypedT = TypeVar("TypedT", bound="AsyncTyped")
+HandleT = TypeVar("HandleT", bound="AsyncCrdtHandle")
 
 # How many keys a listing returns with one request, and how many operations a batch may have.
 PAGE_KEYS = 1_000
@@ -70,8 +70,8 @@ BATCH_MAX = 1_000
 
 # The upper bound of the random pause before the second attempt of an update. It doubles with each
 # further attempt, up to a maximum that lets a few dozen clients update one key.
-UPDATE_PAUSE_FIRST_S = 0.005
-UPDATE_PAUSE_MAX_S = 0.1
+UPDATE_BACKOFF_INITIAL_S = 0.005
+UPDATE_BACKOFF_MAX_S = 0.1
 
 
 class AsyncTransport:
@@ -119,14 +119,14 @@ class BaseClient:
         client._session = session
         return client
 
-    def _refuse_session(self, requests: str, remedy: str) -> None:
+    def _reject_session(self, requests: str, hint: str) -> None:
         if self._session:
-            raise ValueError(f"{requests} do not support sessions: {remedy}")
+            raise ValueError(f"{requests} do not support sessions: {hint}")
 
     async def buckets(self) -> list[dict[str, Any]]:
         """The properties of all buckets that were created or written to, sorted by name."""
-        answer = await self._sender.send(Request("GET", path("buckets"), takes_timeout=False))
-        buckets: list[dict[str, Any]] = answer.json()["buckets"]
+        response = await self._sender.send(Request("GET", path("buckets"), takes_timeout=False))
+        buckets: list[dict[str, Any]] = response.json()["buckets"]
         return buckets
 
     async def batch(
@@ -135,7 +135,7 @@ class BaseClient:
         *,
         atomic: bool = False,
         **options: Unpack[WriteOptions],
-    ) -> list[Found]:
+    ) -> list[Entry]:
         """Carries out up to 1,000 operations on different keys, and returns a result for each.
 
         The result of a get has the values, and that of a put only the context. Each operation
@@ -148,15 +148,15 @@ class BaseClient:
         a single write raises, such as `ConditionError`.
         """
         check_options(options, WriteOptions, atomic=atomic)
-        self._refuse_session("batches", "send one request for each key")
-        ops = [_in_batch(operation) for operation in operations]
+        self._reject_session("batches", "send one request for each key")
+        ops = [_encode_operation(operation) for operation in operations]
         reads_only = all(op["op"] == "get" for op in ops)
         body = {"ops": ops, "atomic": atomic}
         request = Request("POST", path("batch"), options, json=body, reads_only=reads_only)
         documents = (await self._sender.send(request)).json()["results"]
         results, errors = [], {}
         for index, (op, document) in enumerate(zip(ops, documents)):
-            results.append(_values.found_in(op["key"], document))
+            results.append(_values.decode_entry(op["key"], document))
             if "error" in document:
                 error = problem(document["error"], is_write=op["op"] != "get")
                 if error.kind != "absent":
@@ -183,7 +183,7 @@ class AsyncClient(BaseClient):
         **http: Any,
     ) -> None:
         """See `Client`."""
-        nodes = checked_urls(urls)
+        nodes = resolve_urls(urls)
         super().__init__(Sender(AsyncTransport(http, nodes), nodes, token, timeout))
 
     async def __aenter__(self) -> AsyncClient:
@@ -200,11 +200,11 @@ class AsyncBucket:
         self._client = client
         self.name = name
 
-    async def get(self, key: str, **options: Unpack[GetOptions]) -> Found:
+    async def get(self, key: str, **options: Unpack[GetOptions]) -> Entry:
         """The values of a key, with their context."""
         check_options(options, GetOptions)
-        answer = await self._send("GET", "keys", key, options)
-        return _values.found(key, answer)
+        response = await self._send("GET", "keys", key, options)
+        return _values.parse_get(key, response)
 
     async def get_json(
         self,
@@ -222,7 +222,7 @@ class AsyncBucket:
 
     async def get_all(
         self, keys: Iterable[str], **options: Unpack[ReadOptions]
-    ) -> dict[str, Found]:
+    ) -> dict[str, Entry]:
         """Reads any number of keys, with values of any kind. The result leaves out absent keys.
 
         It sends batches, which do not support sessions. Raises `BatchError` if some keys cannot be
@@ -231,16 +231,16 @@ class AsyncBucket:
         check_options(options, ReadOptions)
         if isinstance(keys, str):
             raise TypeError(f"'{keys}' is one key: give a list of keys, or use get")
-        waiting, found = list(dict.fromkeys(keys)), {}
+        waiting, entry = list(dict.fromkeys(keys)), {}
         while waiting:
             some, waiting = waiting[:BATCH_MAX], waiting[BATCH_MAX:]
             gets: list[BatchOperation] = [
                 {"op": "get", "bucket": self.name, "key": key} for key in some
             ]
-            found.update({one.key: one for one in await self._client.batch(gets, **options) if one})
-        return found
+            entry.update({one.key: one for one in await self._client.batch(gets, **options) if one})
+        return entry
 
-    async def put(self, key: str, value: str | bytes, **options: Unpack[PutOptions]) -> Written:
+    async def put(self, key: str, value: str | bytes, **options: Unpack[PutOptions]) -> PutResult:
         """Stores text or bytes.
 
         With the `context` of an earlier get, it replaces exactly what that get returned. Without
@@ -252,14 +252,14 @@ class AsyncBucket:
         check_options(options, PutOptions)
         return await self._put(key, _values.encode(value), options)
 
-    async def put_json(self, key: str, value: Any, **options: Unpack[PutOptions]) -> Written:
+    async def put_json(self, key: str, value: Any, **options: Unpack[PutOptions]) -> PutResult:
         """Like `put`, for anything that JSON can express."""
         check_options(options, PutOptions)
         return await self._put(key, _values.encode_json(value), options)
 
     async def _put(
         self, key: str, value: tuple[bytes, str], options: PutOptions, **parts: Any
-    ) -> Written:
+    ) -> PutResult:
         data, content_type = value
         params: dict[str, Any] = {**options}
         headers = {
@@ -267,10 +267,10 @@ class AsyncBucket:
             **_values.encode_meta(params.pop("meta", {})),
             **_preconditions(params),
         }
-        answer = await self._send(
+        response = await self._send(
             "PUT", "keys", key, params, headers=headers, content=data, **parts
         )
-        return _values.written(answer)
+        return _values.parse_put(response)
 
     async def update_json(
         self,
@@ -285,7 +285,7 @@ class AsyncBucket:
 
         `values` is empty if the key is absent, and has several items if the key has siblings.
         `merge` must keep the content of each, and return the new value. If another write comes
-        first, `merge` is called again with the new values. Raises `ContendedError` if that happens
+        first, `merge` is called again with the new values. Raises `ContentionError` if that happens
         until the timeout, and `TypeError` if `merge` returns `None`. To store nothing, raise an
         exception in `merge`, for example if a session has ended.
 
@@ -307,7 +307,7 @@ class AsyncBucket:
         except QuorateError as error:
             if not lacks_primary(error) or options.get("pr") is not None:
                 raise
-            properties = await self._manage("GET", params={"timeout": _left(deadline)})
+            properties = await self._manage("GET", params={"timeout": _remaining_s(deadline)})
             if (properties["kind"], properties["pr"]) != ("register", 0):
                 raise
             no_primary = error
@@ -329,40 +329,40 @@ class AsyncBucket:
         """Reads and writes until no other write comes first."""
         waits = options.get("pr") is not None
         reads = _read_options(options, deadline)
-        pause_max = UPDATE_PAUSE_FIRST_S
+        backoff_max = UPDATE_BACKOFF_INITIAL_S
         while True:
-            reads["timeout"] = _left(deadline)
-            answer = await self._send("GET", "keys", key, reads, waits_for_primary=waits)
-            found = _values.found(key, answer)
+            reads["timeout"] = _remaining_s(deadline)
+            response = await self._send("GET", "keys", key, reads, waits_for_primary=waits)
+            entry = _values.parse_get(key, response)
             try:
-                merged = _merged(found, merge)
+                merged = _apply_merge(entry, merge)
             except Exception:
                 if "reservation" in reads:
                     # This put always fails, and ends the reservation before its timeout.
-                    release: Any = {**reads, "if_match": "none", "timeout": _left(deadline)}
+                    release: Any = {**reads, "if_match": "none", "timeout": _remaining_s(deadline)}
                     with contextlib.suppress(QuorateError):
                         await self._put(key, _values.encode(b""), release, waits_for_primary=False)
                 raise
-            changes: Any = {**reads, **options, "context": found.context}
+            changes: Any = {**reads, **options, "context": entry.context}
             # HTTP has no condition for siblings. If another write comes first, it becomes a sibling
             # of the merged value, and the next update merges the two.
-            if not found:
+            if not entry:
                 changes["if_absent"] = True
-            elif len(found.siblings) == 1:
-                changes["if_match"] = found.siblings[0].dot
+            elif len(entry.siblings) == 1:
+                changes["if_match"] = entry.siblings[0].dot
             else:
                 # A put without a condition does not read, and takes no quorums for it.
                 changes |= {"r": None, "pr": None}
-            changes["timeout"] = _left(deadline)
+            changes["timeout"] = _remaining_s(deadline)
             try:
                 await self._put(key, _values.encode_json(merged), changes, waits_for_primary=waits)
                 return merged
             except ConditionError as error:
-                pause = random.uniform(0, pause_max)
-                if time.monotonic() + pause >= deadline:
-                    raise ContendedError(f"other writes of '{key}' always came first") from error
-            await self._client._sender.transport.sleep(pause)
-            pause_max = min(2 * pause_max, UPDATE_PAUSE_MAX_S)
+                backoff = random.uniform(0, backoff_max)
+                if time.monotonic() + backoff >= deadline:
+                    raise ContentionError(f"other writes of '{key}' always came first") from error
+            await self._client._sender.transport.sleep(backoff)
+            backoff_max = min(2 * backoff_max, UPDATE_BACKOFF_MAX_S)
             reads["reservation"] = secrets.randbits(31)
 
     async def delete(self, key: str, **options: Unpack[ConditionalOptions]) -> int | None:
@@ -373,8 +373,8 @@ class AsyncBucket:
         check_options(options, ConditionalOptions)
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
-        answer = await self._send("DELETE", "keys", key, params, headers=headers)
-        return _values.fencing_token(answer)
+        response = await self._send("DELETE", "keys", key, params, headers=headers)
+        return _values.fencing_token(response)
 
     async def expire(
         self, key: str, ttl: Ttl, *, only_later: bool = False, **options: Unpack[WriteOptions]
@@ -386,8 +386,8 @@ class AsyncBucket:
         """
         check_options(options, WriteOptions, only_later=only_later)
         params = {**options, "ttl": ttl, "only_later": only_later}
-        answer = await self._send("PUT", "ttl", key, params)
-        return answer.is_success
+        response = await self._send("PUT", "ttl", key, params)
+        return response.is_success
 
     async def persist(self, key: str, **options: Unpack[WriteOptions]) -> bool:
         """Keeps a value of any kind until it is deleted. Returns whether the key has a value."""
@@ -420,7 +420,7 @@ class AsyncBucket:
         reverse: bool = False,
         limit: int | None = None,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[Found]:
+    ) -> AsyncIterator[Entry]:
         """The keys that begin with `prefix`, and what they hold.
 
         - `start` and `end` limit it to keys from `start` on that are less than `end`.
@@ -435,13 +435,13 @@ class AsyncBucket:
         params |= {"start": start, "end": end}
         params |= {"values": "true", "reverse": "true" if reverse else None}
         async for item in self._list("items", params, limit):
-            yield _values.found_in(item["key"], item)
+            yield _values.decode_entry(item["key"], item)
 
     async def _list(
         self, member: str, params: dict[str, Any], limit: int | None
     ) -> AsyncIterator[Any]:
         """The keys or items of all pages."""
-        self._client._refuse_session("listings", "list without the session")
+        self._client._reject_session("listings", "list without the session")
         left = sys.maxsize if limit is None else limit
         if left < 0:
             raise ValueError(f"limit is a number of keys, not {left}")
@@ -456,24 +456,24 @@ class AsyncBucket:
                 return
             params["after"] = page["next"]
 
-    def watch(self, key: str) -> AsyncWatch[Found]:
+    def watch(self, key: str) -> AsyncWatch[Entry]:
         """Follows a key of any kind. The watch returns what the key holds now, and then changes.
 
-        A `Found` is false if the key is absent. The watch may skip states in between. It always
+        A `Entry` is false if the key is absent. The watch may skip states in between. It always
         ends with what a read in its region returns. Once it has returned something, failures of
         nodes only delay it. It raises `ProblemError` if the client may not read the bucket.
         """
-        self._client._refuse_session("watches", "watch without the session")
+        self._client._reject_session("watches", "watch without the session")
         request = Request("GET", path("buckets", self.name, "keys", key))
         nothing = _values.absent(key)
         return AsyncWatch(self._client._sender, request, lambda keys: keys.get(key, nothing))
 
-    def watch_prefix(self, prefix: str = "") -> AsyncWatch[dict[str, Found]]:
+    def watch_prefix(self, prefix: str = "") -> AsyncWatch[dict[str, Entry]]:
         """Like `watch`, for up to 10,000 keys that begin with `prefix`.
 
         The first dictionary has all keys that have a value. Each later one has keys that changed.
         """
-        self._client._refuse_session("watches", "watch without the session")
+        self._client._reject_session("watches", "watch without the session")
         request = Request("GET", path("buckets", self.name, "keys"), {"prefix": prefix})
         return AsyncWatch(self._client._sender, request, dict)
 
@@ -491,13 +491,13 @@ class AsyncBucket:
         - `timeout` is how long to wait for the lock. 0 means one attempt, and `None` no limit.
         - `name` is what others see in `LockedError`. The default is the host and the process id.
         """
-        self._client._refuse_session("locks", "lock without the session")
+        self._client._reject_session("locks", "lock without the session")
         return AsyncLock(self, key, lease, timeout, name)
 
-    async def show(self, key: str, **options: Unpack[GetOptions]) -> Shown | None:
+    async def get_crdt(self, key: str, **options: Unpack[GetOptions]) -> CrdtValue | None:
         """Reads a counter, set or map with its context. `None` if the key is absent."""
         check_options(options, GetOptions)
-        return _values.shown(await self._send("GET", "crdt", key, options))
+        return _values.parse_crdt(await self._send("GET", "crdt", key, options))
 
     def counter(self, key: str) -> AsyncCounter:
         """A counter, in a bucket of kind `counter`."""
@@ -543,21 +543,21 @@ class AsyncBucket:
 
     async def _manage(self, method: str, **parts: Any) -> dict[str, Any]:
         request = Request(method, path("buckets", self.name), takes_timeout=False, **parts)
-        answer = await self._client._sender.send(request)
-        properties: dict[str, Any] = answer.json() if answer.content else {}
+        response = await self._client._sender.send(request)
+        properties: dict[str, Any] = response.json() if response.content else {}
         return properties
 
     async def _send(
         self, method: str, kind: str, key: str, options: Mapping[str, Any], **parts: Any
     ) -> httpx.Response:
         session = self._client._session
-        seen = session.key(self.name, key) if session else None
+        tokens = session.key(self.name, key) if session else None
         route = path("buckets", self.name, kind, key)
-        request = Request(method, route, encode_ttls(options), seen=seen, **parts)
+        request = Request(method, route, encode_ttls(options), session=tokens, **parts)
         return await self._client._sender.send(request)
 
 
-class AsyncTyped:
+class AsyncCrdtHandle:
     """A value that operations change. It is in a key, or in a field of a map."""
 
     def __init__(self, bucket: AsyncBucket, key: str, fields: tuple[str, ...] = ()) -> None:
@@ -566,7 +566,7 @@ class AsyncTyped:
         self._fields = fields
         """The fields that lead to the value, from the outermost map."""
 
-    async def delete(self, **options: Unpack[ChangeOptions]) -> int | None:
+    async def delete(self, **options: Unpack[CrdtUpdateOptions]) -> int | None:
         """Removes the content that a read returns, or with a context, what that covers.
 
         Returns the fencing token if the bucket is linearizable.
@@ -578,38 +578,38 @@ class AsyncTyped:
         check_options(options, ConditionalOptions)
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
-        answer = await self._bucket._send("DELETE", "crdt", self._key, params, headers=headers)
-        return _values.fencing_token(answer)
+        response = await self._bucket._send("DELETE", "crdt", self._key, params, headers=headers)
+        return _values.fencing_token(response)
 
     async def _read(self, options: GetOptions) -> Any:
         """The value, or `None` if it is absent."""
-        return self._select(await self._bucket.show(self._key, **options))
+        return self._select(await self._bucket.get_crdt(self._key, **options))
 
-    def _select(self, shown: Shown | Changed | None) -> Any:
+    def _select(self, crdt: CrdtValue | UpdateResult | None) -> Any:
         """This value in that of the key."""
-        value = shown and shown.value
+        value = crdt and crdt.value
         for field in self._fields:
             value = value and value.get(field)
         return value
 
-    async def _change(self, options: ChangeOptions, operation: Any) -> Changed:
+    async def _change(self, options: CrdtUpdateOptions, operation: Any) -> UpdateResult:
         for field in reversed(self._fields):
             operation = {"update": {field: operation}}
-        check_options(options, ChangeOptions)
+        check_options(options, CrdtUpdateOptions)
         if options.get("again") and "op_id" not in options:
             raise ValueError("again=True needs the op_id of the first attempt")
         params: dict[str, Any] = {**options}
-        document = {**operation, **_moved(params, "context", "op_id", "again")}
-        if counts(document):
+        document = {**operation, **_pop_options(params, "context", "op_id", "again")}
+        if has_increment(document):
             document.setdefault("op_id", new_op_id())
         headers = _preconditions(params)
-        answer = await self._bucket._send(
+        response = await self._bucket._send(
             "POST", "crdt", self._key, params, headers=headers, json=document
         )
-        return _values.changed(answer)
+        return _values.parse_update(response)
 
 
-class AsyncCounter(AsyncTyped):
+class AsyncCounter(AsyncCrdtHandle):
     """A counter. If several clients add to it at the same time, every addition counts."""
 
     async def get(self, **options: Unpack[GetOptions]) -> int:
@@ -617,7 +617,7 @@ class AsyncCounter(AsyncTyped):
         # Numbers of more than 64 bits are texts.
         return int(await self._read(options) or 0)
 
-    async def add(self, by: int, **options: Unpack[AddOptions]) -> Counted:
+    async def add(self, by: int, **options: Unpack[IncrementOptions]) -> IncrementResult:
         """Adds to the counter, and returns the new number. A negative number subtracts.
 
         The number may lack what others have just added. To limit it, use `min` or `max`: if the
@@ -628,49 +628,49 @@ class AsyncCounter(AsyncTyped):
         repeat the call yourself after an error, give it an `op_id`, which is any unique text. Call
         it again with the same `op_id` and `again=True`, within a minute.
         """
-        check_options(options, AddOptions)
+        check_options(options, IncrementOptions)
         deadline = self._bucket._client._sender.deadline(options)
-        changing: Any = {**options, "return_body": True}
-        operation = {"increment": by, **_moved(changing, "min", "max")}
-        changed = await self._change(changing, operation)
+        params: Any = {**options, "return_body": True}
+        operation = {"increment": by, **_pop_options(params, "min", "max")}
+        result = await self._change(params, operation)
         # The answer lacks the number if another client has deleted the counter, or if the node had
         # no memory for it.
         reads = _read_options(options, deadline)
         try:
-            value = self._select(changed) if changed else await self.get(**reads)
+            value = self._select(result) if result else await self.get(**reads)
         except QuorateError as error:
             text = f"the number was added, but the counter cannot be read: {error}"
-            raise NoAnswerError(text, may_have_happened=True) from error
-        number = Counted(value or 0)
-        number.fencing_token = changed.fencing_token
+            raise NoResponseError(text, may_have_happened=True) from error
+        number = IncrementResult(value or 0)
+        number.fencing_token = result.fencing_token
         return number
 
-    async def incr(self, **options: Unpack[AddOptions]) -> Counted:
+    async def incr(self, **options: Unpack[IncrementOptions]) -> IncrementResult:
         """Adds 1, and returns the new number. `max` is the same as in `add`."""
         return await self.add(1, **options)
 
-    async def decr(self, **options: Unpack[AddOptions]) -> Counted:
+    async def decr(self, **options: Unpack[IncrementOptions]) -> IncrementResult:
         """Subtracts 1, and returns the new number. `min` is the same as in `add`."""
         return await self.add(-1, **options)
 
 
-class AsyncSet(AsyncTyped):
+class AsyncSet(AsyncCrdtHandle):
     """A set of texts. If several clients change it at the same time, all changes take effect."""
 
     async def get(self, **options: Unpack[GetOptions]) -> set[str]:
         """The elements."""
         return set(await self._read(options) or ())
 
-    async def add(self, *elements: str, **options: Unpack[ChangeOptions]) -> Changed:
+    async def add(self, *elements: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
         """Adds elements."""
         return await self._change(options, {"add": elements})
 
-    async def remove(self, *elements: str, **options: Unpack[ChangeOptions]) -> Changed:
+    async def remove(self, *elements: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
         """Removes elements. An element that another client adds at the same time stays."""
         return await self._change(options, {"remove": elements})
 
 
-class AsyncMap(AsyncTyped):
+class AsyncMap(AsyncCrdtHandle):
     """A map. Its fields are counters, sets, maps, registers and flags.
 
     The name of a field ends with its kind. So `counter("visits")` is the field `visits_counter`.
@@ -680,7 +680,9 @@ class AsyncMap(AsyncTyped):
         """The fields, such as `{"name_register": "Ada", "visits_counter": 2}`."""
         return await self._read(options) or {}
 
-    async def update(self, fields: Mapping[str, Any], **options: Unpack[ChangeOptions]) -> Changed:
+    async def update(
+        self, fields: Mapping[str, Any], **options: Unpack[CrdtUpdateOptions]
+    ) -> UpdateResult:
         """Changes several fields at once.
 
         `fields` has the change of each, such as `{"name_register": "Ada", "visits_counter":
@@ -688,7 +690,7 @@ class AsyncMap(AsyncTyped):
         """
         return await self._change(options, {"update": fields})
 
-    async def remove(self, *fields: str, **options: Unpack[ChangeOptions]) -> Changed:
+    async def remove(self, *fields: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
         """Removes fields, such as `visits_counter`."""
         return await self._change(options, {"remove": fields})
 
@@ -712,11 +714,11 @@ class AsyncMap(AsyncTyped):
         """A field that is set or not."""
         return self._field(AsyncFlag, name, "flag")
 
-    def _field(self, handle: type[TypedT], name: str, kind: str) -> TypedT:
+    def _field(self, handle: type[HandleT], name: str, kind: str) -> HandleT:
         return handle(self._bucket, self._key, (*self._fields, f"{name}_{kind}"))
 
 
-class AsyncRegister(AsyncTyped):
+class AsyncRegister(AsyncCrdtHandle):
     """A text in a map. If several clients set it at the same time, the last one wins."""
 
     async def get(self, **options: Unpack[GetOptions]) -> str | None:
@@ -724,29 +726,29 @@ class AsyncRegister(AsyncTyped):
         text: str | None = await self._read(options)
         return text
 
-    async def set(self, text: str, **options: Unpack[ChangeOptions]) -> Changed:
+    async def set(self, text: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
         """Sets the text."""
         return await self._change(options, text)
 
 
-class AsyncFlag(AsyncTyped):
+class AsyncFlag(AsyncCrdtHandle):
     """A flag in a map. If one client sets it while another one clears it, it stays set."""
 
     async def get(self, **options: Unpack[GetOptions]) -> bool:
         """Whether the flag is set."""
         return bool(await self._read(options))
 
-    async def set(self, is_set: bool, **options: Unpack[ChangeOptions]) -> Changed:
+    async def set(self, is_set: bool, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
         """Sets the flag, or clears it."""
         return await self._change(options, is_set)
 
 
-def _merged(found: Found, merge: Callable[[list[Any]], T]) -> T:
+def _apply_merge(entry: Entry, merge: Callable[[list[Any]], T]) -> T:
     """Calls the function of an update."""
-    merged = merge([_values.decode_json(found.key, value) for value in found.siblings])
+    merged = merge([_values.decode_json(entry.key, value) for value in entry.siblings])
     if merged is None:
         raise TypeError(
-            f"'{found.key}' was not changed, because the function returned None: it must return "
+            f"'{entry.key}' was not changed, because the function returned None: it must return "
             "the new value"
         )
     return merged
@@ -755,15 +757,15 @@ def _merged(found: Found, merge: Callable[[list[Any]], T]) -> T:
 def _read_options(options: Mapping[str, Any], deadline: float) -> Any:
     """The options for a read that is part of a write."""
     shared = {name: options[name] for name in ReadOptions.__optional_keys__ if name in options}
-    return {**shared, "timeout": _left(deadline)}
+    return {**shared, "timeout": _remaining_s(deadline)}
 
 
-def _left(deadline: float) -> float:
+def _remaining_s(deadline: float) -> float:
     """The seconds until the deadline. Requests need a positive timeout."""
     return max(deadline - time.monotonic(), 0.001)
 
 
-def _moved(params: dict[str, Any], *names: str) -> dict[str, Any]:
+def _pop_options(params: dict[str, Any], *names: str) -> dict[str, Any]:
     """Takes these options out of the parameters, and returns those that have a value."""
     given = {name: params.pop(name, None) for name in names}
     return {name: value for name, value in given.items() if value is not None}
@@ -771,7 +773,7 @@ def _moved(params: dict[str, Any], *names: str) -> dict[str, Any]:
 
 def _preconditions(params: dict[str, Any]) -> dict[str, str]:
     """Takes the context and the conditions out of the parameters, and returns their headers."""
-    given = _moved(params, "context", "if_absent", "if_present", "if_match")
+    given = _pop_options(params, "context", "if_absent", "if_present", "if_match")
     headers = {}
     if "context" in given:
         headers["Quorate-Context"] = given["context"]
@@ -784,7 +786,7 @@ def _preconditions(params: dict[str, Any]) -> dict[str, str]:
     return headers
 
 
-def _in_batch(operation: BatchOperation) -> dict[str, Any]:
+def _encode_operation(operation: BatchOperation) -> dict[str, Any]:
     """The operation as the nodes read it."""
     check_options(operation, BatchOperation)
     document = encode_ttls(operation)

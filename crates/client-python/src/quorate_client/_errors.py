@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ._values import Found
+    from ._values import Entry
 
 
 class QuorateError(Exception):
@@ -40,7 +40,7 @@ class ConditionError(ProblemError):
     """The condition of a write does not hold, or a counter would be out of its bounds."""
 
 
-class NoAnswerError(QuorateError):
+class NoResponseError(QuorateError):
     """No node could be reached, or the connection broke before the answer arrived."""
 
     is_retryable = True
@@ -53,16 +53,16 @@ class NoAnswerError(QuorateError):
 class SiblingsError(QuorateError):
     """The key has several values, and the caller expected one."""
 
-    def __init__(self, found: Found) -> None:
+    def __init__(self, entry: Entry) -> None:
         super().__init__(
-            f"'{found.key}' has {len(found.siblings)} values: merge them, and put the result with "
+            f"'{entry.key}' has {len(entry.siblings)} values: merge them, and put the result with "
             "their context, or use update_json"
         )
-        self.found = found
+        self.entry = entry
         """The values and their context."""
 
 
-class ContendedError(QuorateError):
+class ContentionError(QuorateError):
     """An update was not stored, because other writes always came first."""
 
     is_retryable = True
@@ -90,7 +90,7 @@ class BatchError(QuorateError):
     """
 
     def __init__(
-        self, results: list[Found], errors: dict[int, ProblemError], may_have_happened: bool
+        self, results: list[Entry], errors: dict[int, ProblemError], may_have_happened: bool
     ) -> None:
         first = min(errors)
         failed = f"{len(errors)} of {len(results)} operations failed"

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import httpx
 
-from ._errors import LockedError, LockLostError, NoAnswerError, ProblemError, QuorateError
+from ._errors import LockedError, LockLostError, NoResponseError, ProblemError, QuorateError
 from ._requests import Timeout, duration, seconds
 
 if TYPE_CHECKING:
@@ -41,12 +41,12 @@ NOT_A_LOCK = ("conflict", "impossible", "not-found")
 # How often the holder reads its clocks. Timers do not count the time of a system suspend.
 CLOCK_INTERVAL_S = 0.1
 # The mean pause after a failed request.
-PAUSE_S = 0.1
+BACKOFF_S = 0.1
 # How long a release is retried.
 RELEASE_TIMEOUT_S = 5.0
 
 
-class Moment:
+class Timestamp:
     """The present time, by two clocks.
 
     The monotonic clock stops during a system suspend, and the wall clock does not. A step of the
@@ -64,10 +64,10 @@ class Moment:
 class Lease:
     """A lease as its holder sees it."""
 
-    def __init__(self, usable_s: float, asked: Moment) -> None:
+    def __init__(self, usable_s: float, sent_at: Timestamp) -> None:
         self._usable_s = usable_s
         # When the last confirmed request was sent. `None` once the lease has ended.
-        self._start: Moment | None = asked
+        self._start: Timestamp | None = sent_at
         self._mutex = threading.RLock()
 
     def remaining_s(self) -> float:
@@ -77,18 +77,18 @@ class Lease:
                 self._start = None
             return max(left_s, 0.0)
 
-    def extend(self, asked: Moment) -> None:
+    def extend(self, sent_at: Timestamp) -> None:
         """Does nothing if the lease has ended."""
         with self._mutex:
             if self.remaining_s() and self._start:
-                self._start = asked
+                self._start = sent_at
 
     def end(self) -> None:
         with self._mutex:
             self._start = None
 
 
-class Claim:
+class LockAcquisition:
     """The requests of one acquisition of a lock."""
 
     def __init__(self, bucket: AsyncBucket, key: str, lease_s: float, name: str | None) -> None:
@@ -122,11 +122,11 @@ class Claim:
                 if not error.is_retryable or time.monotonic() >= deadline:
                     raise
                 if not isinstance(error, LockedError):
-                    await self._pause()
+                    await self._back_off()
 
     async def _try_acquire(self, wait_s: float) -> tuple[int, Lease]:
         params = {"name": self._name, "lease": duration(self._lease_s), "wait": duration(wait_s)}
-        asked = Moment()
+        sent_at = Timestamp()
         try:
             response = await self._send("POST", wait_s, **params)
         except ProblemError as error:
@@ -136,21 +136,23 @@ class Claim:
                 raise ValueError(error.document["detail"]) from error
             raise
         # After a late response, too little of the lease remains for the first renewal.
-        if asked.elapsed_s() >= self._lease_s / 2:
-            raise NoAnswerError("no response within half of the lease", may_have_happened=True)
-        return int(response.headers["Quorate-Fencing-Token"]), Lease(USABLE * self._lease_s, asked)
+        if sent_at.elapsed_s() >= self._lease_s / 2:
+            raise NoResponseError("no response within half of the lease", may_have_happened=True)
+        return int(response.headers["Quorate-Fencing-Token"]), Lease(
+            USABLE * self._lease_s, sent_at
+        )
 
     async def keep_renewing(self, lease: Lease) -> None:
         """Returns when the lease has ended."""
         while await self.wait(lease, RENEW_BELOW * self._lease_s):
             try:
-                asked = Moment()
+                sent_at = Timestamp()
                 if await self._send_as_holder("PUT"):
-                    lease.extend(asked)
+                    lease.extend(sent_at)
                 else:
                     lease.end()
             except QuorateError:
-                await self._pause()
+                await self._back_off()
 
     async def wait(self, lease: Lease, rest_s: float) -> float:
         """Waits until at most `rest_s` of the lease remains. Returns what remains."""
@@ -170,7 +172,7 @@ class Claim:
                 may_have_released |= error.may_have_happened
                 if not error.is_retryable or time.monotonic() >= deadline:
                     raise
-            await self._pause()
+            await self._back_off()
 
     async def _send_as_holder(self, method: str) -> bool:
         """Sends a renewal or a release. Returns whether the lock still had this client."""
@@ -186,15 +188,15 @@ class Claim:
         options = {"id": self._id, "timeout": self._request_timeout_s, **params}
         return await self._bucket._send(method, "locks", self._key, options, wait_s=wait_s)
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         """The jitter keeps clients from retrying in step."""
-        await self._transport.sleep(PAUSE_S * random.uniform(0.5, 1.5))
+        await self._transport.sleep(BACKOFF_S * random.uniform(0.5, 1.5))
 
 
-class Holding(NamedTuple):
+class HeldLock(NamedTuple):
     """The state of a lock between its acquisition and its release."""
 
-    claim: Claim
+    claim: LockAcquisition
     token: int
     lease: Lease
     renewal: asyncio.Task[None] | None
@@ -223,7 +225,7 @@ class AsyncLock:
         if not LEASE_MIN_S <= self._lease_s <= LEASE_MAX_S:
             raise ValueError("a lease must be from 1 second to 1 day")
         self._timeout_s = math.inf if timeout is None else seconds(timeout) if timeout else 0.0
-        self._holding: Holding | None = None
+        self._holding: HeldLock | None = None
 
     async def acquire(self) -> None:
         """Waits for the lock. Waiters get it in arrival order.
@@ -234,10 +236,10 @@ class AsyncLock:
         """
         if self._holding:
             raise RuntimeError(f"the lock '{self._key}' is acquired already: release it first")
-        claim = Claim(self._bucket, self._key, self._lease_s, self._name)
+        claim = LockAcquisition(self._bucket, self._key, self._lease_s, self._name)
         token, lease = await claim.acquire(self._timeout_s)
         renewal = self._bucket._client._sender.transport.spawn(claim.keep_renewing(lease))
-        self._holding = Holding(claim, token, lease, renewal)
+        self._holding = HeldLock(claim, token, lease, renewal)
         # The renewals stop if the program forgets the lock.
         self._end_lease = weakref.finalize(self, lease.end)
 
@@ -273,7 +275,7 @@ class AsyncLock:
             await asyncio.wait([holding.renewal])
         await holding.claim.release()
 
-    def _acquired(self) -> Holding:
+    def _acquired(self) -> HeldLock:
         if self._holding is None:
             raise RuntimeError(f"the lock '{self._key}' is not acquired")
         return self._holding

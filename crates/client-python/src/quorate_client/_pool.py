@@ -30,10 +30,10 @@ class Pool:
     """
 
     def __init__(
-        self, new_http: Callable[[], Any], places: AbstractAsyncContextManager[Any]
+        self, new_http: Callable[[], Any], semaphore: AbstractAsyncContextManager[Any]
     ) -> None:
         """`new_http` creates an `httpx.AsyncClient`, or a blocking one with the same methods."""
-        self.places = places
+        self.semaphore = semaphore
         """Each request holds one of `REQUESTS_MAX` places."""
         self.process = os.getpid()
         self.new_http = new_http
@@ -47,8 +47,8 @@ class Pool:
         except IndexError:
             http = self.new_http()
         try:
-            answer: httpx.Response = await http.request(method, url, **parts)
-            return answer
+            response: httpx.Response = await http.request(method, url, **parts)
+            return response
         finally:
             self._idle.append((http, time.monotonic()))
             await self._close_one(IDLE_MAX_S)
@@ -87,7 +87,7 @@ class Transport(Protocol):
         """Runs a coroutine in the background. Returns its task, unless it runs in a thread."""
 
 
-class BlockingPlaces(threading.Semaphore):
+class BlockingSemaphore(threading.Semaphore):
     """Places for threads."""
 
     async def __aenter__(self) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, Union
 from urllib.parse import quote
 
 if TYPE_CHECKING:
-    from ._session import SeenKey
+    from ._session import SessionTokens
 
 Quorum = Union[int, Literal["one", "quorum", "all", "local_quorum", "each_quorum"]]
 
@@ -75,7 +75,7 @@ class PutOptions(ConditionalOptions, total=False):
     meta: Mapping[str, str]  # Is stored with the value.
 
 
-class CountOptions(ConditionalOptions, total=False):
+class CrdtWriteOptions(ConditionalOptions, total=False):
     """Options of operations on counters."""
 
     op_id: str  # A unique text, with which the operation can be repeated.
@@ -84,14 +84,14 @@ class CountOptions(ConditionalOptions, total=False):
     ttl_if_new: Ttl | None  # The same, but only if the operation creates the value.
 
 
-class AddOptions(CountOptions, total=False):
+class IncrementOptions(CrdtWriteOptions, total=False):
     """Options of additions to counters. An addition has at most one bound."""
 
     min: int  # Adds only if the result is at least this number.
     max: int  # Adds only if the result is at most this number.
 
 
-class ChangeOptions(CountOptions, total=False):
+class CrdtUpdateOptions(CrdtWriteOptions, total=False):
     """Options of operations on sets and maps."""
 
     return_body: bool  # Whether it returns the new value.
@@ -165,7 +165,7 @@ class Request:
     """Whether it is a batch of gets."""
     wait_s: float = 0.0
     """For a long poll: how long the node may wait, in addition to the timeout."""
-    seen: SeenKey | None = None
+    session: SessionTokens | None = None
     """What the session has seen of the key, if the request belongs to a session."""
 
     @property
@@ -178,7 +178,7 @@ class Request:
         return "touch" in self.params or (self.method != "GET" and not self.reads_only)
 
     @property
-    def is_repeatable(self) -> bool:
+    def is_idempotent(self) -> bool:
         """Whether the client may send the request again after an unknown outcome.
 
         The first attempt may still run after later writes, and must not undo them. This holds only
@@ -191,20 +191,20 @@ class Request:
         has_condition = self.headers.keys() & {"If-Match", "If-None-Match"}
         return _only_increments(self.json) and not has_condition
 
-    def again(self) -> Request:
+    def as_retry(self) -> Request:
         """The request to send if this one may have been carried out."""
         if self.json and "op_id" in self.json:
             return replace(self, json={**self.json, "again": True})
         return self
 
 
-def counts(operation: Any) -> bool:
+def has_increment(operation: Any) -> bool:
     """Whether an operation adds to a counter, also in a field of a map."""
     if not isinstance(operation, Mapping):
         return False
     fields = operation.get("update")
     if isinstance(fields, Mapping):
-        return any(map(counts, fields.values()))
+        return any(map(has_increment, fields.values()))
     return "increment" in operation
 
 

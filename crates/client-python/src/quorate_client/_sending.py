@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from . import _cluster
-from ._errors import NoAnswerError, ProblemError, QuorateError, lacks_primary, problem
+from ._errors import NoResponseError, ProblemError, QuorateError, lacks_primary, problem
 from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
 
@@ -23,20 +23,20 @@ TIMEOUT_DEFAULT_S = 5.0
 CONNECT_TIMEOUT_S = 2.0
 # How long the client waits for a node before it asks the next one: this time, or several times as
 # long as such requests usually take. The time doubles with each further attempt.
-PATIENCE_MIN_S = 0.2
-PATIENCE_FACTOR = 4
+ATTEMPT_TIMEOUT_MIN_S = 0.2
+ATTEMPT_TIMEOUT_FACTOR = 4
 # The weight of a new answer in the usual time.
-USUAL_WEIGHT = 0.125
+LATENCY_EWMA_WEIGHT = 0.125
 # How long the client waits after the timeout of the request. The node answers when that timeout
 # ends, and its answer says more than a timeout of the client.
-SLACK_S = 0.5
+GRACE_PERIOD_S = 0.5
 # A node sends a comment on a quiet stream every 15 s. The client gives up after two missing ones.
-SILENCE_MAX_S = 40.0
+STREAM_IDLE_TIMEOUT_S = 40.0
 
 # The upper bound of the random pause before the first retry. It doubles with each further one, up
 # to a maximum.
-PAUSE_FIRST_S = 0.02
-PAUSE_MAX_S = 1.0
+BACKOFF_INITIAL_S = 0.02
+BACKOFF_MAX_S = 1.0
 # How many retries the client makes per request on average, and the size of a burst. More of them do
 # not help if so many requests fail. The Rust client has the same limits.
 RETRIES_PER_REQUEST = 0.2
@@ -65,7 +65,7 @@ class Sender:
         self._node = 0
         self._retries_left = RETRIES_BURST
         # How long an answer usually takes, by the kind of the request.
-        self._usual_s: dict[tuple[str, int], float] = {}
+        self._latency_s: dict[tuple[str, int], float] = {}
 
     def deadline(self, options: Mapping[str, Any]) -> float:
         """When a request with these options has to end."""
@@ -84,16 +84,18 @@ class Sender:
         # Lock waiters must not fill the pool, which would block the holder's renewals.
         if request.wait_s:
             return await self._send(pool, request)
-        async with pool.places:
+        async with pool.semaphore:
             return await self._send(pool, request)
 
     async def _send(self, pool: Pool, request: Request) -> httpx.Response:
         deadline = self.deadline(request.params)
         self._retries_left = min(self._retries_left + RETRIES_PER_REQUEST, RETRIES_BURST)
-        pause_max = PAUSE_FIRST_S
-        patience_s = max(PATIENCE_MIN_S, PATIENCE_FACTOR * self._usual_s.get(request.kind, 0))
+        backoff_max = BACKOFF_INITIAL_S
+        attempt_timeout_s = max(
+            ATTEMPT_TIMEOUT_MIN_S, ATTEMPT_TIMEOUT_FACTOR * self._latency_s.get(request.kind, 0)
+        )
         unknown: QuorateError | None = None
-        refused: ProblemError | None = None
+        rejection: ProblemError | None = None
         # The nodes to which the last connection failed.
         unreachable: set[int] = set()
         attempts = 0
@@ -102,43 +104,43 @@ class Sender:
             attempts += 1
             # The pause before a retry may end after the deadline.
             left_s = max(deadline - time.monotonic(), 0.001)
-            limit_s = left_s + request.wait_s + SLACK_S
+            limit_s = left_s + request.wait_s + GRACE_PERIOD_S
             limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
-            if len(self._urls) > 1 and self._retries_left >= 1 and patience_s < left_s:
-                limits.connect = patience_s
-                if request.is_repeatable:
-                    limits.read = patience_s
+            if len(self._urls) > 1 and self._retries_left >= 1 and attempt_timeout_s < left_s:
+                limits.connect = attempt_timeout_s
+                if request.is_idempotent:
+                    limits.read = attempt_timeout_s
             try:
-                return await self._ask(pool, self._urls[node], request, left_s, limits)
-            except (NoAnswerError, ProblemError) as error:
-                refused = error if isinstance(error, ProblemError) else refused
+                return await self._attempt(pool, self._urls[node], request, left_s, limits)
+            except (NoResponseError, ProblemError) as error:
+                rejection = error if isinstance(error, ProblemError) else rejection
                 if isinstance(error.__cause__, NOT_SENT):
                     unreachable.add(node)
                 else:
                     unreachable.discard(node)
                 unknown = error if error.may_have_happened else unknown
-                if not _is_worth_retrying(error):
+                if not _should_retry(error):
                     raise unknown or error
-                if refused and not unknown and len(unreachable) == len(self._urls) - 1 > 0:
+                if rejection and not unknown and len(unreachable) == len(self._urls) - 1 > 0:
                     # The next request begins with the only node that answers.
                     [self._node] = set(range(len(self._urls))) - unreachable
-                    raise refused
+                    raise rejection
                 self._node = (node + 1) % len(self._urls)
-                pause = random.uniform(0, pause_max)
-                is_safe = unknown is None or request.is_repeatable
-                has_time = time.monotonic() + pause < deadline
-                has_no_primary = attempts >= len(self._urls) and lacks_primary(refused)
+                backoff = random.uniform(0, backoff_max)
+                is_safe = unknown is None or request.is_idempotent
+                has_time = time.monotonic() + backoff < deadline
+                has_no_primary = attempts >= len(self._urls) and lacks_primary(rejection)
                 may_wait = has_time and (request.waits_for_primary or not has_no_primary)
                 if not (is_safe and may_wait and self._retries_left >= 1):
-                    raise unknown or refused or error
+                    raise unknown or rejection or error
             if unknown:
-                request = request.again()
+                request = request.as_retry()
             self._retries_left -= 1
-            await self.transport.sleep(pause)
-            pause_max = min(2 * pause_max, PAUSE_MAX_S)
-            patience_s *= 2
+            await self.transport.sleep(backoff)
+            backoff_max = min(2 * backoff_max, BACKOFF_MAX_S)
+            attempt_timeout_s *= 2
 
-    async def _ask(
+    async def _attempt(
         self, pool: Pool, url: str, request: Request, left_s: float, limits: httpx.Timeout
     ) -> httpx.Response:
         params = {name: value for name, value in request.params.items() if value is not None}
@@ -147,12 +149,12 @@ class Sender:
             params["timeout"] = f"{max(1, int(left_s * 1000))}ms"
         request_id = secrets.token_hex(16)
         headers = {**self._headers, **request.headers, "Quorate-Request-Id": request_id}
-        tokens = request.seen.tokens() if request.seen else []
-        if request.seen:
+        tokens = request.session.tokens() if request.session else []
+        if request.session:
             headers["Quorate-Session"] = ",".join(tokens) or "new"
-        began = time.monotonic()
+        started = time.monotonic()
         try:
-            answer = await pool.send(
+            response = await pool.send(
                 request.method,
                 url + request.path,
                 params=params,
@@ -163,19 +165,19 @@ class Sender:
             )
         except (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError) as failure:
             is_unknown = request.is_write and not isinstance(failure, NOT_SENT)
-            raise no_answer(url, is_unknown, str(failure) or type(failure).__name__) from failure
+            raise no_response(url, is_unknown, str(failure) or type(failure).__name__) from failure
         if not request.wait_s:
-            took_s = time.monotonic() - began
-            usual_s = self._usual_s.get(request.kind, took_s)
-            self._usual_s[request.kind] = usual_s + USUAL_WEIGHT * (took_s - usual_s)
+            elapsed_s = time.monotonic() - started
+            mean_s = self._latency_s.get(request.kind, elapsed_s)
+            self._latency_s[request.kind] = mean_s + LATENCY_EWMA_WEIGHT * (elapsed_s - mean_s)
         # Only a node sends this header, and a proxy may remove it.
-        if answer.headers.get("Quorate-Request-Id", request_id) != request_id:
+        if response.headers.get("Quorate-Request-Id", request_id) != request_id:
             await pool.close()
             reason = "an answer to another request came, perhaps from the cache of a proxy"
-            raise no_answer(url, request.is_write, reason)
-        if request.seen:
-            request.seen.store(tokens, answer.headers.get("Quorate-Session"))
-        return _checked(answer, request.is_write)
+            raise no_response(url, request.is_write, reason)
+        if request.session:
+            request.session.store(tokens, response.headers.get("Quorate-Session"))
+        return _raise_for_problem(response, request.is_write)
 
     async def open_stream(
         self, connection: AsyncExitStack, request: Request, last_id: str, failures: int
@@ -188,24 +190,24 @@ class Sender:
         http = self.transport.pool().new_http()
         connection.push_async_callback(http.aclose)
         headers = {**self._headers, "Accept": "text/event-stream", "Last-Event-ID": last_id}
-        limits = httpx.Timeout(SILENCE_MAX_S, connect=CONNECT_TIMEOUT_S)
+        limits = httpx.Timeout(STREAM_IDLE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S)
         parts = {"params": request.params, "headers": headers, "timeout": limits}
-        asked = http.build_request("GET", url + request.path, **parts)
-        answer: httpx.Response = await http.send(asked, stream=True)
-        connection.push_async_callback(answer.aclose)
-        if not answer.headers.get("content-type", "").startswith("text/event-stream"):
-            await answer.aread()
-            _checked(answer, is_write=False)
+        http_request = http.build_request("GET", url + request.path, **parts)
+        response: httpx.Response = await http.send(http_request, stream=True)
+        connection.push_async_callback(response.aclose)
+        if not response.headers.get("content-type", "").startswith("text/event-stream"):
+            await response.aread()
+            _raise_for_problem(response, is_write=False)
             raise QuorateError(f"{url} sends no events: watches need Quorate 0.2.0 or newer")
-        return answer
+        return response
 
 
-def checked_urls(urls: Sequence[str]) -> list[str]:
+def resolve_urls(urls: Sequence[str]) -> list[str]:
     """The URLs of the nodes. Without any, those of the cluster that the environment names."""
-    return [_checked_url(url) for url in urls or _cluster.urls()]
+    return [_validate_url(url) for url in urls or _cluster.urls()]
 
 
-def _checked_url(url: str) -> str:
+def _validate_url(url: str) -> str:
     if not isinstance(url, (str, PurePath)):
         raise TypeError(
             f"the URL of a node is text, not {type(url).__name__}: write "
@@ -224,28 +226,28 @@ def _checked_url(url: str) -> str:
     return text.rstrip("/")
 
 
-def no_answer(url: str, may_have_happened: bool, reason: str) -> NoAnswerError:
+def no_response(url: str, may_have_happened: bool, reason: str) -> NoResponseError:
     outcome = "the write may have happened" if may_have_happened else "nothing was changed"
-    return NoAnswerError(f"no answer from {url}, {outcome}: {reason}", may_have_happened)
+    return NoResponseError(f"no answer from {url}, {outcome}: {reason}", may_have_happened)
 
 
-def _is_worth_retrying(error: QuorateError) -> bool:
+def _should_retry(error: QuorateError) -> bool:
     """Whether another node, or the same one a little later, may carry out the request."""
     # A client that exceeds its rate limit has to slow down instead.
     return error.is_retryable and not (isinstance(error, ProblemError) and error.status == 429)
 
 
-def _checked(answer: httpx.Response, is_write: bool) -> httpx.Response:
+def _raise_for_problem(response: httpx.Response, is_write: bool) -> httpx.Response:
     """Returns the answer if the request was carried out. This includes a key without a value."""
-    if answer.status_code <= 300:
-        return answer
+    if response.status_code <= 300:
+        return response
     # An answer without a problem document comes from a proxy, or from another server.
-    title = f"{answer.status_code} {answer.reason_phrase}"
-    document: dict[str, Any] = {"type": "", "title": title, "detail": answer.text[:200]}
-    document["status"] = answer.status_code
-    if answer.headers.get("content-type", "").startswith("application/problem+json"):
-        document |= answer.json()
+    title = f"{response.status_code} {response.reason_phrase}"
+    document: dict[str, Any] = {"type": "", "title": title, "detail": response.text[:200]}
+    document["status"] = response.status_code
+    if response.headers.get("content-type", "").startswith("application/problem+json"):
+        document |= response.json()
     error = problem(document, is_write)
     if error.kind == "absent":
-        return answer
+        return response
     raise error

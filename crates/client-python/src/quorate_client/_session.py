@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterable
 
 
-class SeenKey:
+class SessionTokens:
     """The tokens of earlier answers for one key. The next request has to send all of them.
 
     There are several if requests ran at the same time. Each step below is atomic, so threads can
@@ -42,18 +42,18 @@ class Session:
     """
 
     def __init__(self, text: str = "") -> None:
-        self._keys: dict[tuple[str, str], SeenKey] = {}
+        self._keys: dict[tuple[str, str], SessionTokens] = {}
         if text:
             try:
                 for name, key, *tokens in json.loads(base64.urlsafe_b64decode(text)):
-                    self._keys[name, key] = SeenKey(tokens)
+                    self._keys[name, key] = SessionTokens(tokens)
             except (TypeError, ValueError) as error:
                 raise ValueError(f"not a session, or not all of it: {error}") from error
 
-    def key(self, bucket: str, key: str) -> SeenKey:
+    def key(self, bucket: str, key: str) -> SessionTokens:
         """What the session has seen of a key."""
-        return self._keys.setdefault((bucket, key), SeenKey())
+        return self._keys.setdefault((bucket, key), SessionTokens())
 
     def __str__(self) -> str:
-        keys = [[*key, *seen.tokens()] for key, seen in list(self._keys.items())]
+        keys = [[*key, *session.tokens()] for key, session in list(self._keys.items())]
         return base64.urlsafe_b64encode(json.dumps(keys).encode()).decode()

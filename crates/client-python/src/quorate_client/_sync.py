@@ -18,19 +18,19 @@ import httpx
 from ._async import (
     AsyncBucket,
     AsyncCounter,
+    AsyncCrdtHandle,
     AsyncFlag,
     AsyncMap,
     AsyncRegister,
     AsyncSet,
-    AsyncTyped,
     BaseClient,
 )
 from ._lock import LEASE_DEFAULT_S, AsyncLock
-from ._pool import REQUESTS_MAX, BlockingPlaces, Pool, http_options
+from ._pool import REQUESTS_MAX, BlockingSemaphore, Pool, http_options
 from ._requests import BucketProperties, Timeout
-from ._sending import Sender, checked_urls
+from ._sending import Sender, resolve_urls
 from ._session import Session
-from ._values import Found
+from ._values import Entry
 from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
@@ -44,9 +44,9 @@ T = TypeVar("T")
 class BlockingBody(httpx.AsyncByteStream):
     """The body of a blocking answer, as `AsyncWatch` reads it."""
 
-    def __init__(self, answer: httpx.Response) -> None:
-        self._chunks = cast(httpx.SyncByteStream, answer.stream)
-        self._extensions = answer.extensions
+    def __init__(self, response: httpx.Response) -> None:
+        self._chunks = cast(httpx.SyncByteStream, response.stream)
+        self._extensions = response.extensions
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         for chunk in self._chunks:
@@ -69,9 +69,9 @@ class BlockingHttp:
         return self._http.request(method, url, **parts)
 
     async def send(self, request: httpx.Request, stream: bool) -> httpx.Response:
-        answer = self._http.send(request, stream=stream)
-        answer.stream = BlockingBody(answer)
-        return answer
+        response = self._http.send(request, stream=stream)
+        response.stream = BlockingBody(response)
+        return response
 
     async def aclose(self) -> None:
         self._http.close()
@@ -86,7 +86,7 @@ class BlockingTransport:
         self._pool = self._new_pool()
 
     def _new_pool(self) -> Pool:
-        return Pool(self._new_http, BlockingPlaces(REQUESTS_MAX))
+        return Pool(self._new_http, BlockingSemaphore(REQUESTS_MAX))
 
     def pool(self) -> Pool:
         if self._pool.process != os.getpid():
@@ -178,7 +178,7 @@ class Client:
           `timedelta`. Default: 5 seconds.
         - `verify` is an `ssl.SSLContext` for your own certificate authority.
         """
-        nodes = checked_urls(urls)
+        nodes = resolve_urls(urls)
         self._inner = BaseClient(Sender(BlockingTransport(http, nodes), nodes, token, timeout))
 
     def bucket(self, name: str) -> Bucket:
@@ -223,7 +223,7 @@ class Bucket:
     persist = blocking(AsyncBucket.persist)
     keys = blocking_iterator(AsyncBucket.keys)
     range = blocking_iterator(AsyncBucket.range)
-    show = blocking(AsyncBucket.show)
+    get_crdt = blocking(AsyncBucket.get_crdt)
     properties = blocking(AsyncBucket.properties)
     drop = blocking(AsyncBucket.drop)
 
@@ -232,11 +232,11 @@ class Bucket:
         run(self._inner.ensure(**properties))
         return self
 
-    def watch(self, key: str) -> Watch[Found]:
+    def watch(self, key: str) -> Watch[Entry]:
         """Follows a key of any kind. See `AsyncBucket.watch`."""
         return Watch(self._inner.watch(key))
 
-    def watch_prefix(self, prefix: str = "") -> Watch[dict[str, Found]]:
+    def watch_prefix(self, prefix: str = "") -> Watch[dict[str, Entry]]:
         """Follows the keys that begin with `prefix`. See `AsyncBucket.watch_prefix`."""
         return Watch(self._inner.watch_prefix(prefix))
 
@@ -312,16 +312,16 @@ class Lock:
         run(self._inner.__aexit__(kind))
 
 
-class Typed:
+class CrdtHandle:
     """A value that operations change."""
 
-    def __init__(self, inner: AsyncTyped) -> None:
+    def __init__(self, inner: AsyncCrdtHandle) -> None:
         self._inner = inner
 
-    delete = blocking(AsyncTyped.delete)
+    delete = blocking(AsyncCrdtHandle.delete)
 
 
-class Counter(Typed):
+class Counter(CrdtHandle):
     """A counter. If several clients add to it at the same time, every addition counts."""
 
     get = blocking(AsyncCounter.get)
@@ -330,7 +330,7 @@ class Counter(Typed):
     decr = blocking(AsyncCounter.decr)
 
 
-class Set(Typed):
+class Set(CrdtHandle):
     """A set of texts. If several clients change it at the same time, all changes take effect."""
 
     get = blocking(AsyncSet.get)
@@ -338,7 +338,7 @@ class Set(Typed):
     remove = blocking(AsyncSet.remove)
 
 
-class Map(Typed):
+class Map(CrdtHandle):
     """A map. Its fields are counters, sets, maps, registers and flags.
 
     The name of a field ends with its kind. So `counter("visits")` is the field `visits_counter`.
@@ -371,14 +371,14 @@ class Map(Typed):
         return Flag(self._inner.flag(name))
 
 
-class Register(Typed):
+class Register(CrdtHandle):
     """A text in a map. If several clients set it at the same time, the last one wins."""
 
     get = blocking(AsyncRegister.get)
     set = blocking(AsyncRegister.set)
 
 
-class Flag(Typed):
+class Flag(CrdtHandle):
     """A flag in a map. If one client sets it while another one clears it, it stays set."""
 
     get = blocking(AsyncFlag.get)

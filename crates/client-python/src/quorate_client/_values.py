@@ -42,7 +42,7 @@ class Value:
 
 
 @dataclass(frozen=True)
-class Found:
+class Entry:
     """What a key holds: whole values, or a counter, set or map. False if it is absent."""
 
     key: str
@@ -50,7 +50,7 @@ class Found:
     """One value, or several that were written without knowing of each other."""
     context: str | None
     """Covers exactly what was read. A put or delete with it replaces nothing else."""
-    typed: Any = None
+    crdt: Any = None
     """The content of a counter, set or map. It has no `siblings`."""
     expires: datetime | None = None
     """When the counter, set or map expires. Each of the `siblings` has its own time."""
@@ -58,7 +58,7 @@ class Found:
     """The fencing token of a write in a batch, if its bucket is linearizable."""
 
     def __bool__(self) -> bool:
-        return bool(self.siblings) or self.typed is not None
+        return bool(self.siblings) or self.crdt is not None
 
     def one(self) -> Value | None:
         """The value, or `None` if the key is absent.
@@ -74,7 +74,7 @@ class Found:
 
         Raises `SiblingsError` for conflicting siblings, and `TypeError` for a CRDT.
         """
-        if self.typed is not None:
+        if self.crdt is not None:
             raise TypeError(f"wrong value type: '{self.key}' is a CRDT; use json()")
         value = self.one()
         return value.text() if value else None
@@ -91,11 +91,11 @@ class Found:
             if resolve is None:
                 raise
             return resolve([decode_json(self.key, sibling) for sibling in self.siblings])
-        return decode_json(self.key, value) if value else self.typed
+        return decode_json(self.key, value) if value else self.crdt
 
 
 @dataclass(frozen=True)
-class Shown:
+class CrdtValue:
     """A counter, set or map, with its context."""
 
     value: Any
@@ -105,13 +105,13 @@ class Shown:
 
 
 @dataclass(frozen=True)
-class Changed:
+class UpdateResult:
     """The result of an operation on a set or map. False unless it has the new value."""
 
     fencing_token: int | None
     """In a linearizable bucket, a number that rises with each write of the key."""
     value: Any = None
-    """With `return_body`, this and the next two are as in `Shown`."""
+    """With `return_body`, this and the next two are as in `CrdtValue`."""
     context: str | None = None
     expires: datetime | None = None
 
@@ -119,30 +119,30 @@ class Changed:
         return self.context is not None
 
 
-class Counted(int):
+class IncrementResult(int):
     """The result of an addition to a counter: the new number."""
 
     fencing_token: int | None = None
     """In a linearizable bucket, a number that rises with each write of the key."""
 
 
-class Written(str):
+class PutResult(str):
     """The result of a put: a context that covers only this write."""
 
     fencing_token: int | None = None
     """In a linearizable bucket, a number that rises with each write of the key."""
 
 
-def written(answer: httpx.Response) -> Written:
+def parse_put(response: httpx.Response) -> PutResult:
     """Reads the answer to a put."""
-    result = Written(answer.headers["quorate-context"])
-    result.fencing_token = fencing_token(answer)
+    result = PutResult(response.headers["quorate-context"])
+    result.fencing_token = fencing_token(response)
     return result
 
 
-def fencing_token(answer: httpx.Response) -> int | None:
+def fencing_token(response: httpx.Response) -> int | None:
     """The fencing token of a write. Only linearizable buckets have one."""
-    token = answer.headers.get("quorate-fencing-token")
+    token = response.headers.get("quorate-fencing-token")
     return None if token is None else int(token)
 
 
@@ -180,15 +180,15 @@ def encode_meta(meta: Mapping[str, str]) -> dict[str, bytes]:
     return {META_PREFIX + name: text.encode() for name, text in meta.items()}
 
 
-def found(key: str, answer: httpx.Response) -> Found:
+def parse_get(key: str, response: httpx.Response) -> Entry:
     """Reads the answer to a get."""
-    if answer.status_code == 404:
-        return Found(key, [], answer.headers["quorate-context"])
-    if answer.status_code == 300:
-        return found_in(key, answer.json())
-    headers = answer.headers
+    if response.status_code == 404:
+        return Entry(key, [], response.headers["quorate-context"])
+    if response.status_code == 300:
+        return decode_entry(key, response.json())
+    headers = response.headers
     value = Value(
-        data=answer.content,
+        data=response.content,
         content_type=headers["content-type"],
         meta={
             name[len(META_PREFIX) :]: text
@@ -199,15 +199,15 @@ def found(key: str, answer: httpx.Response) -> Found:
         dot=headers["etag"].strip('"').removesuffix(";z"),
         expires=_time(headers.get("quorate-expires")),
     )
-    return Found(key, [value], headers["quorate-context"])
+    return Entry(key, [value], headers["quorate-context"])
 
 
-def absent(key: str) -> Found:
+def absent(key: str) -> Entry:
     """A key without a value. A put with this context replaces nothing."""
-    return Found(key, [], "none")
+    return Entry(key, [], "none")
 
 
-def found_in(key: str, document: Mapping[str, Any]) -> Found:
+def decode_entry(key: str, document: Mapping[str, Any]) -> Entry:
     """Reads what a document says about a key, such as the result of an operation in a batch."""
     values = [
         Value(
@@ -221,7 +221,7 @@ def found_in(key: str, document: Mapping[str, Any]) -> Found:
     ]
     expires = _time(document.get("expires"))
     token = document.get("fencing_token")
-    return Found(key, values, document.get("context"), document.get("value"), expires, token)
+    return Entry(key, values, document.get("context"), document.get("value"), expires, token)
 
 
 def _data(sibling: Mapping[str, Any]) -> bytes:
@@ -229,19 +229,19 @@ def _data(sibling: Mapping[str, Any]) -> bytes:
     return base64.b64decode(sibling["value_base64"]) if text is None else text.encode()
 
 
-def shown(answer: httpx.Response) -> Shown | None:
+def parse_crdt(response: httpx.Response) -> CrdtValue | None:
     """Reads a counter, set or map, if the answer has one."""
     # A problem document says that the key is absent. It has no value.
-    document = answer.json() if answer.content else {}
+    document = response.json() if response.content else {}
     if "value" not in document:
         return None
-    return Shown(document["value"], document["context"], _time(document.get("expires")))
+    return CrdtValue(document["value"], document["context"], _time(document.get("expires")))
 
 
-def changed(answer: httpx.Response) -> Changed:
+def parse_update(response: httpx.Response) -> UpdateResult:
     """Reads the answer to an operation on a counter, set or map."""
-    token, new = fencing_token(answer), shown(answer)
-    return Changed(token, new.value, new.context, new.expires) if new else Changed(token)
+    token, new = fencing_token(response), parse_crdt(response)
+    return UpdateResult(token, new.value, new.context, new.expires) if new else UpdateResult(token)
 
 
 def _time(text: str | None) -> datetime | None:

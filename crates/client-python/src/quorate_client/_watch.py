@@ -11,13 +11,13 @@ from typing import Generic, TypeVar
 
 import httpx
 
-from ._errors import NoAnswerError, QuorateError, problem
+from ._errors import NoResponseError, QuorateError, problem
 from ._requests import Request
-from ._sending import PAUSE_FIRST_S, PAUSE_MAX_S, Sender
-from ._values import Found, absent, found_in
+from ._sending import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Sender
+from ._values import Entry, absent, decode_entry
 
 T = TypeVar("T")
-Changes = dict[str, Found]
+Changes = dict[str, Entry]
 
 
 class AsyncWatch(Generic[T]):
@@ -29,10 +29,10 @@ class AsyncWatch(Generic[T]):
     def __init__(self, sender: Sender, request: Request, select: Callable[[Changes], T]) -> None:
         self._sender, self._request, self._select = sender, request, select
         # The keys that have a value, as the caller knows them.
-        self._shown: Changes = {}
+        self._entries: Changes = {}
         self._last_id = ""
         self._failures = 0
-        self._has_begun = self._is_closed = False
+        self._has_started = self._is_closed = False
         self._connection = AsyncExitStack()
         self._updates: AsyncIterator[tuple[Changes, str]] | None = None
 
@@ -40,7 +40,7 @@ class AsyncWatch(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        deadline, pause_max = self._sender.deadline({}), PAUSE_FIRST_S
+        deadline, backoff_max = self._sender.deadline({}), BACKOFF_INITIAL_S
         while not self._is_closed:
             try:
                 return self._select(await self._next_changes())
@@ -50,31 +50,35 @@ class AsyncWatch(Generic[T]):
                 if self._is_closed and isinstance(error, Exception):
                     break
                 # A wrong URL must not look like a key that never changes.
-                is_late = not self._has_begun and time.monotonic() > deadline
+                is_late = not self._has_started and time.monotonic() > deadline
                 if isinstance(error, (httpx.TransportError, StopAsyncIteration)):
                     if is_late:
-                        raise NoAnswerError(f"the watch cannot begin: {error!r}", False) from error
+                        raise NoResponseError(
+                            f"the watch cannot begin: {error!r}", False
+                        ) from error
                 elif is_late or not (isinstance(error, QuorateError) and error.is_retryable):
                     raise
             self._failures += 1
-            await self._sender.transport.sleep(random.uniform(0, pause_max))
-            pause_max = min(2 * pause_max, PAUSE_MAX_S)
+            await self._sender.transport.sleep(random.uniform(0, backoff_max))
+            backoff_max = min(2 * backoff_max, BACKOFF_MAX_S)
         raise StopAsyncIteration
 
     async def _next_changes(self) -> Changes:
         updates = self._updates
         if updates is None:
             attempt = self._request, self._last_id, self._failures
-            answer = await self._sender.open_stream(self._connection, *attempt)
-            updates = self._updates = _updates(answer, {key: absent(key) for key in self._shown})
+            response = await self._sender.open_stream(self._connection, *attempt)
+            updates = self._updates = _updates(
+                response, {key: absent(key) for key in self._entries}
+            )
         while not self._is_closed:
             keys, last_id = await updates.__anext__()
             self._last_id = last_id or self._last_id
-            before = {key: self._shown.pop(key, absent(key)) for key in keys}
+            before = {key: self._entries.pop(key, absent(key)) for key in keys}
             changes = {key: now for key, now in keys.items() if now != before[key]}
-            self._shown.update({key: now for key, now in keys.items() if now})
-            if changes or not self._has_begun:
-                self._has_begun = True
+            self._entries.update({key: now for key, now in keys.items() if now})
+            if changes or not self._has_started:
+                self._has_started = True
                 return changes
         raise StopAsyncIteration
 
@@ -90,11 +94,11 @@ class AsyncWatch(Generic[T]):
         await self.close()
 
 
-async def _updates(answer: httpx.Response, keys: Changes) -> AsyncIterator[tuple[Changes, str]]:
+async def _updates(response: httpx.Response, keys: Changes) -> AsyncIterator[tuple[Changes, str]]:
     """Yields `keys` with all present values, and then each change, with the id of the event."""
     is_ready, rest = False, bytearray()
     # `aiter_lines` would also split at characters that a value may contain, such as U+2028.
-    async for chunk in answer.aiter_bytes():
+    async for chunk in response.aiter_bytes():
         rest += chunk
         *events, rest = rest.split(b"\n\n") if b"\n" in chunk else [rest]
         for event in events:
@@ -105,7 +109,7 @@ async def _updates(answer: httpx.Response, keys: Changes) -> AsyncIterator[tuple
             if name in ("value", "absent"):
                 item = json.loads(fields["data"])
                 key = item["key"]
-                keys[key] = found_in(key, item) if name == "value" else absent(key)
+                keys[key] = decode_entry(key, item) if name == "value" else absent(key)
             is_ready = is_ready or name == "ready"
             if is_ready:
                 yield keys, fields.get("id", "")
