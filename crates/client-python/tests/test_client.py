@@ -463,7 +463,7 @@ def test_a_session_reads_its_own_writes(client: Client, key: str) -> None:
 
 def test_a_session_must_be_complete() -> None:
     for text in ["x", "AAAA", "WzFd"]:
-        with pytest.raises(ValueError, match="not a session"):
+        with pytest.raises(ValueError, match="invalid or truncated session"):
             Session(text)
 
 
@@ -506,14 +506,14 @@ def test_an_update_can_decline_to_write(client: Client, key: str) -> None:
 def test_wrong_values_are_explained(client: Client, key: str) -> None:
     bucket = client.bucket(BUCKET)
     wrong: Any = {"a": 1}
-    with pytest.raises(TypeError, match="not dict: store it with put_json"):
+    with pytest.raises(TypeError, match="not dict; use put_json"):
         bucket.put(key, wrong)
     wrong = 5
-    with pytest.raises(TypeError, match="keys .* are text, not int"):
+    with pytest.raises(TypeError, match="keys .* must be str, not int"):
         bucket.put(wrong, "x")
     bucket.put(key, "milk")
     for read in (bucket.get_json, lambda key: bucket.update_json(key, adding())):
-        with pytest.raises(ValueError, match=f"'{key}' is not JSON"):
+        with pytest.raises(ValueError, match=f"invalid JSON in key '{key}'"):
             read(key)
 
 
@@ -531,10 +531,10 @@ def test_contexts_and_conditions_are_texts(client: Client, key: str) -> None:
         with pytest.raises(TypeError, match=explanation):
             client.batch([operation])
 
-    refused("the `context` of an earlier answer, not the whole Entry", context=found)
-    refused(r"found.one\(\).dot, .* not Entry", if_match=found)
-    refused(r"found.one\(\).dot, .* not Value", if_match=found.one())
-    refused(r"found.one\(\).dot, .* not NoneType", if_match=None)
+    refused("not Entry; pass entry.context", context=found)
+    refused("if_match must be str, not Entry", if_match=found)
+    refused("if_match must be str, not Value", if_match=found.one())
+    refused("if_match must be str, not NoneType", if_match=None)
     assert bucket.get(key) == found
 
 
@@ -551,7 +551,7 @@ def test_a_timeout_must_be_positive(client: Client, url: str, key: str) -> None:
 
 def test_a_url_needs_a_scheme() -> None:
     for url in ("127.0.0.1:8080", "localhost:8080", "quic://localhost:8080"):
-        with pytest.raises(ValueError, match="write 'http://[^:/]+:8080'"):
+        with pytest.raises(ValueError, match="use 'http://[^:/]+:8080'"):
             Client(url)
 
 
@@ -561,7 +561,7 @@ def test_a_path_or_a_list_is_no_url() -> None:
         with pytest.raises(ValueError, match="set the environment variable QUORATE_CONFIG"):
             Client(path)
     urls: Any = ["http://a", "http://b"]
-    with pytest.raises(TypeError, match="not list: write Client"):
+    with pytest.raises(TypeError, match="not list; use Client"):
         Client(urls)
 
 

@@ -222,7 +222,7 @@ def test_an_answer_to_another_request_is_not_returned() -> None:
         nodes.client.bucket("b").get("k")
     assert nodes.hosts() == "ab"
     nodes = Nodes(other)
-    with pytest.raises(NoResponseError, match="another request") as raised:
+    with pytest.raises(NoResponseError, match="request ID mismatch") as raised:
         put(nodes.client)
     assert raised.value.may_have_happened
 

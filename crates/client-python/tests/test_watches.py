@@ -317,10 +317,10 @@ def test_a_watch_that_cannot_begin_says_why(connect: Connect, streams: Streams) 
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         client = connect(f"http://127.0.0.1:{unused.getsockname()[1]}", timeout=0.1)
-        with pytest.raises(NoResponseError, match="cannot begin"):
+        with pytest.raises(NoResponseError, match="failed to start"):
             next(client.bucket("b").watch("k"))
     streams.answers = [200]
-    with pytest.raises(QuorateError, match="sends no events"):
+    with pytest.raises(QuorateError, match="no event stream"):
         next(connect(streams.url).bucket("b").watch("k"))
 
 

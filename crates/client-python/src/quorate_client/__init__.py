@@ -1,6 +1,6 @@
-"""A client of the key-value store Quorate, over HTTP.
+"""The HTTP client for the Quorate key-value store.
 
-`Client` and `AsyncClient` have the same methods. All errors are `QuorateError`s.
+`Client` and `AsyncClient` have the same methods. Failed requests raise a `QuorateError`.
 """
 
 from ._async import (

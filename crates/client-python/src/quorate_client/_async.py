@@ -1,6 +1,6 @@
-"""What both clients do, as coroutines that wait only for a `Transport`.
+"""The implementation of both clients, as coroutines that only await a `Transport`.
 
-`_sync` makes the blocking client of them, with a transport that blocks.
+`_sync` derives the blocking client from them with a blocking transport.
 """
 
 from __future__ import annotations
@@ -64,22 +64,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 HandleT = TypeVar("HandleT", bound="AsyncCrdtHandle")
 
-# How many keys a listing returns with one request, and how many operations a batch may have.
+# The page size of listings, and the maximum batch size.
 PAGE_KEYS = 1_000
 BATCH_MAX = 1_000
 
-# The upper bound of the random pause before the second attempt of an update. It doubles with each
-# further attempt, up to a maximum that lets a few dozen clients update one key.
+# Exponential backoff with full jitter. The cap lets a few dozen clients update one key.
 UPDATE_BACKOFF_INITIAL_S = 0.005
 UPDATE_BACKOFF_MAX_S = 0.1
 
 
 class AsyncTransport:
-    """Waits in the event loop."""
+    """The transport for `asyncio`."""
 
     def __init__(self, options: Mapping[str, Any], urls: Sequence[str]) -> None:
         self._new_http = functools.partial(httpx.AsyncClient, **http_options(options, urls))
-        self._new_http()  # This raises an error at once if an option is wrong.
+        self._new_http()  # Fail early on invalid options.
         self._pools: dict[asyncio.AbstractEventLoop, Pool] = {}
 
     def pool(self) -> Pool:
@@ -100,20 +99,20 @@ class AsyncTransport:
 
 
 class BaseClient:
-    """The methods of a client, for any transport."""
+    """The transport-independent client methods."""
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self._session: Session | None = None
 
     def bucket(self, name: str) -> AsyncBucket:
-        """A bucket. This sends no request. A bucket that was never created has the defaults."""
+        """Returns a bucket handle without sending a request."""
         return AsyncBucket(self, name)
 
     def in_session(self, session: Session) -> Self:
-        """The same client, which makes its requests on keys in this session.
+        """Returns a client whose single-key requests use this session.
 
-        Its batches, listings and watches raise `ValueError`, because they have no sessions.
+        Batches, listings, watches and locks do not support sessions, and raise `ValueError`.
         """
         client = copy.copy(self)
         client._session = session
@@ -121,10 +120,10 @@ class BaseClient:
 
     def _reject_session(self, requests: str, hint: str) -> None:
         if self._session:
-            raise ValueError(f"{requests} do not support sessions: {hint}")
+            raise ValueError(f"{requests} do not support sessions; {hint}")
 
     async def buckets(self) -> list[dict[str, Any]]:
-        """The properties of all buckets that were created or written to, sorted by name."""
+        """Returns the properties of all buckets, sorted by name."""
         response = await self._sender.send(Request("GET", path("buckets"), takes_timeout=False))
         buckets: list[dict[str, Any]] = response.json()["buckets"]
         return buckets
@@ -136,19 +135,19 @@ class BaseClient:
         atomic: bool = False,
         **options: Unpack[WriteOptions],
     ) -> list[Entry]:
-        """Carries out up to 1,000 operations on different keys, and returns a result for each.
+        """Executes up to 1,000 operations on distinct keys, and returns one result per operation.
 
-        The result of a get has the values, and that of a put only the context. Each operation
-        succeeds or fails alone. If operations fail, this raises `BatchError` with the results of
-        the others. A client in a session raises `ValueError`. `timeout` is for the whole batch. An
-        operation that has not begun by then fails with the kind `not-begun`.
+        A get returns the values, and a put only the context. Operations succeed or fail
+        independently: if any fail, `BatchError` holds the errors and the remaining results.
+        `timeout` covers the whole batch, and operations that have not started by then fail with
+        kind `not-begun`. Sessions are not supported.
 
-        With `atomic`, the operations succeed or fail together. They must be writes to one group.
-        Its keys may be in several buckets with `group_by`. If they fail, this raises the error that
-        a single write raises, such as `ConditionError`.
+        With `atomic`, all operations succeed or fail together. They must be writes to one group,
+        which may span several buckets with `group_by`. A failure raises the same error as a single
+        write, such as `ConditionError`.
         """
         check_options(options, WriteOptions, atomic=atomic)
-        self._reject_session("batches", "send one request for each key")
+        self._reject_session("batches", "send one request per key")
         ops = [_encode_operation(operation) for operation in operations]
         reads_only = all(op["op"] == "get" for op in ops)
         body = {"ops": ops, "atomic": atomic}
@@ -173,7 +172,7 @@ class BaseClient:
 
 
 class AsyncClient(BaseClient):
-    """A client for `asyncio`. Its methods are those of `Client`."""
+    """The `asyncio` client. It has the same methods as `Client`."""
 
     def __init__(
         self,
@@ -194,14 +193,14 @@ class AsyncClient(BaseClient):
 
 
 class AsyncBucket:
-    """A bucket. Get it from `AsyncClient.bucket`."""
+    """A bucket handle, returned by `AsyncClient.bucket`."""
 
     def __init__(self, client: BaseClient, name: str) -> None:
         self._client = client
         self.name = name
 
     async def get(self, key: str, **options: Unpack[GetOptions]) -> Entry:
-        """The values of a key, with their context."""
+        """Reads the siblings and the causal context of a key."""
         check_options(options, GetOptions)
         response = await self._send("GET", "keys", key, options)
         return _values.parse_get(key, response)
@@ -213,24 +212,24 @@ class AsyncBucket:
         resolve: Callable[[list[Any]], Any] | None = None,
         **options: Unpack[GetOptions],
     ) -> Any:
-        """The value of a key, read as JSON. `None` if the key is absent.
+        """Reads a key and decodes it as JSON. Returns `None` if the key does not exist.
 
-        If the key has several values, this returns `resolve(values)`, and without `resolve`, it
-        raises `SiblingsError`. Raises `ValueError` if a value is not JSON.
+        For conflicting siblings, returns `resolve(values)`, or raises `SiblingsError` without
+        `resolve`. Raises `ValueError` for invalid JSON.
         """
         return (await self.get(key, **options)).json(resolve=resolve)
 
     async def get_all(
         self, keys: Iterable[str], **options: Unpack[ReadOptions]
     ) -> dict[str, Entry]:
-        """Reads any number of keys, with values of any kind. The result leaves out absent keys.
+        """Reads any number of keys from a bucket of any kind. Missing keys are omitted.
 
-        It sends batches, which do not support sessions. Raises `BatchError` if some keys cannot be
-        read.
+        Keys are read in batches of 1,000, and `timeout` applies per batch. Sessions are not
+        supported. Raises `BatchError` if any read fails.
         """
         check_options(options, ReadOptions)
         if isinstance(keys, str):
-            raise TypeError(f"'{keys}' is one key: give a list of keys, or use get")
+            raise TypeError(f"keys must be a list, not the string '{keys}'; use get for one key")
         waiting, entry = list(dict.fromkeys(keys)), {}
         while waiting:
             some, waiting = waiting[:BATCH_MAX], waiting[BATCH_MAX:]
@@ -241,19 +240,18 @@ class AsyncBucket:
         return entry
 
     async def put(self, key: str, value: str | bytes, **options: Unpack[PutOptions]) -> PutResult:
-        """Stores text or bytes.
+        """Stores a string or bytes, and returns a context that covers only this write.
 
-        With the `context` of an earlier get, it replaces exactly what that get returned. Without
-        one, it replaces the values that the key has, and only puts at the same time leave siblings.
-        With `context="none"`, it replaces nothing. Returns a context that covers only this write.
-        In a linearizable bucket, the result also has a `fencing_token`. Raises `ConditionError` if
-        a condition in the options does not hold.
+        With the `context` of an earlier get, it replaces exactly the values that get returned.
+        Without a context, it replaces the current values, and only concurrent puts create siblings.
+        With `context="none"`, it replaces nothing. In a linearizable bucket, the result has a
+        `fencing_token`. Raises `ConditionError` if a condition fails.
         """
         check_options(options, PutOptions)
         return await self._put(key, _values.encode(value), options)
 
     async def put_json(self, key: str, value: Any, **options: Unpack[PutOptions]) -> PutResult:
-        """Like `put`, for anything that JSON can express."""
+        """Like `put`, for any JSON-serializable value."""
         check_options(options, PutOptions)
         return await self._put(key, _values.encode_json(value), options)
 
@@ -281,23 +279,22 @@ class AsyncBucket:
         ttl_if_new: Ttl | None = None,
         **options: Unpack[WriteOptions],
     ) -> T:
-        """Replaces the values of a key by `merge(values)`, as JSON, and returns the result.
+        """Read-modify-write: stores `merge(values)` as JSON, and returns it.
 
-        `values` is empty if the key is absent, and has several items if the key has siblings.
-        `merge` must keep the content of each, and return the new value. If another write comes
-        first, `merge` is called again with the new values. Raises `ContentionError` if that happens
-        until the timeout, and `TypeError` if `merge` returns `None`. To store nothing, raise an
-        exception in `merge`, for example if a session has ended.
+        `values` holds the decoded siblings, and is empty if the key does not exist. `merge` must
+        reconcile all of them, and is called again after a conflicting write. To abort the update,
+        raise an exception in `merge`. Raises `ContentionError` if conflicts persist until the
+        timeout, and `TypeError` if `merge` returns `None`.
 
-        Each retry takes a reservation at the key's write owner, in the home region of the bucket.
-        Other updates of the key then wait briefly, so that a far region does not starve.
+        Each retry takes a reservation at the key's write owner in the bucket's home region. Other
+        updates then wait briefly, so that remote regions do not starve.
 
-        `ttl` is that of the result. The default is that of the bucket, not that of the old values.
-        With `ttl_if_new` instead, the result expires when the old value would have.
+        `ttl` defaults to the bucket's TTL, not the previous value's. Use `ttl_if_new` to preserve
+        an existing expiry time.
 
-        If no primary of the key is in reach, `merge` gets only the values that fallbacks have,
-        usually none. Its result becomes a sibling. The update fails instead in a bucket of kind
-        `lww`, if `pr` is set, or if `merge` gets no value and raises an exception.
+        If no primary is reachable, `merge` receives only the values stored on fallbacks (usually
+        none), and its result becomes a sibling. The update fails instead if the bucket is `lww`, if
+        `pr` is set, or if `merge` raises an exception for an empty list.
         """
         check_options(options, WriteOptions)
         deadline = self._client._sender.deadline(options)
@@ -318,7 +315,7 @@ class AsyncBucket:
             except Exception as error:
                 if values:
                     raise
-                # The program must not take an unknown value for an absent one.
+                # The caller must not mistake an unavailable value for a missing one.
                 raise no_primary from error
 
         return await self._update(key, merge_hints, {**given, "pr": 0}, deadline)
@@ -326,7 +323,7 @@ class AsyncBucket:
     async def _update(
         self, key: str, merge: Callable[[list[Any]], T], options: dict[str, Any], deadline: float
     ) -> T:
-        """Reads and writes until no other write comes first."""
+        """Retries the read-modify-write until it succeeds without a conflict."""
         waits = options.get("pr") is not None
         reads = _read_options(options, deadline)
         backoff_max = UPDATE_BACKOFF_INITIAL_S
@@ -360,13 +357,16 @@ class AsyncBucket:
             except ConditionError as error:
                 backoff = random.uniform(0, backoff_max)
                 if time.monotonic() + backoff >= deadline:
-                    raise ContentionError(f"other writes of '{key}' always came first") from error
+                    raise ContentionError(
+                        f"update timed out: too much contention on '{key}'; "
+                        "the write was not applied"
+                    ) from error
             await self._client._sender.transport.sleep(backoff)
             backoff_max = min(2 * backoff_max, UPDATE_BACKOFF_MAX_S)
             reads["reservation"] = secrets.randbits(31)
 
     async def delete(self, key: str, **options: Unpack[ConditionalOptions]) -> int | None:
-        """Deletes the values that the context covers, or without one, all that a read returns.
+        """Deletes the values covered by `context`, or by default those that a read returns.
 
         Returns the fencing token if the bucket is linearizable.
         """
@@ -379,10 +379,9 @@ class AsyncBucket:
     async def expire(
         self, key: str, ttl: Ttl, *, only_later: bool = False, **options: Unpack[WriteOptions]
     ) -> bool:
-        """Sets how long a value of any kind lives from now on. The value itself stays as it is.
+        """Sets the TTL of a key without changing its value. Returns whether the key exists.
 
-        With `only_later`, this changes nothing if the value already expires later, or never.
-        Returns whether the key has a value.
+        With `only_later`, the TTL is only ever extended.
         """
         check_options(options, WriteOptions, only_later=only_later)
         params = {**options, "ttl": ttl, "only_later": only_later}
@@ -390,7 +389,7 @@ class AsyncBucket:
         return response.is_success
 
     async def persist(self, key: str, **options: Unpack[WriteOptions]) -> bool:
-        """Keeps a value of any kind until it is deleted. Returns whether the key has a value."""
+        """Removes the TTL of a key. Returns whether the key exists."""
         return await self.expire(key, "none", **options)
 
     async def keys(
@@ -401,9 +400,9 @@ class AsyncBucket:
         limit: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[str]:
-        """The keys that begin with `prefix`, sorted by their bytes.
+        """Iterates over the keys with `prefix` in byte order, with automatic pagination.
 
-        It returns only keys after the key `after`, and at most `limit` of them.
+        Starts after the key `after`, and returns at most `limit` keys. `timeout` applies per page.
         """
         check_options(options, ReadOptions)
         params = {**options, "prefix": prefix or None, "after": after or None}
@@ -421,14 +420,14 @@ class AsyncBucket:
         limit: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[Entry]:
-        """The keys that begin with `prefix`, and what they hold.
+        """Iterates over the entries with `prefix`, with automatic pagination.
 
-        - `start` and `end` limit it to keys from `start` on that are less than `end`.
-        - `reverse` begins with the greatest key.
-        - `after` continues after this key, in the order of the range.
+        `start` is inclusive and `end` is exclusive. `reverse` selects descending order, and `after`
+        resumes after a key in iteration order. `timeout` applies per page. Use
+        `entry.json(resolve=merge)` for keys that may have siblings.
 
-        In a bucket with `group_by`, the range of one group is read from one place. To delete what
-        was read, send a batch of deletes with the contexts of these entries.
+        With `group_by`, a range within one group reads a single partition. To delete a range, send
+        a batch of deletes with the contexts of its entries.
         """
         check_options(options, ReadOptions, reverse=reverse)
         params = {**options, "prefix": prefix or None, "after": after or None}
@@ -440,11 +439,11 @@ class AsyncBucket:
     async def _list(
         self, member: str, params: dict[str, Any], limit: int | None
     ) -> AsyncIterator[Any]:
-        """The keys or items of all pages."""
+        """Yields the keys or items of all pages."""
         self._client._reject_session("listings", "list without the session")
         left = sys.maxsize if limit is None else limit
         if left < 0:
-            raise ValueError(f"limit is a number of keys, not {left}")
+            raise ValueError(f"limit must be non-negative, got {left}")
         while left > 0:
             params["limit"] = min(left, PAGE_KEYS)
             request = Request("GET", path("buckets", self.name, "keys"), params)
@@ -457,11 +456,11 @@ class AsyncBucket:
             params["after"] = page["next"]
 
     def watch(self, key: str) -> AsyncWatch[Entry]:
-        """Follows a key of any kind. The watch returns what the key holds now, and then changes.
+        """Watches a key of any kind. Yields its current state, and then its changes.
 
-        A `Entry` is false if the key is absent. The watch may skip states in between. It always
-        ends with what a read in its region returns. Once it has returned something, failures of
-        nodes only delay it. It raises `ProblemError` if the client may not read the bucket.
+        An `Entry` is falsy if the key does not exist. Intermediate states may be skipped, but the
+        watch converges to what a read in its region returns. After the first result, node failures
+        only delay it. Raises `ProblemError` without read permission.
         """
         self._client._reject_session("watches", "watch without the session")
         request = Request("GET", path("buckets", self.name, "keys", key))
@@ -469,9 +468,9 @@ class AsyncBucket:
         return AsyncWatch(self._client._sender, request, lambda keys: keys.get(key, nothing))
 
     def watch_prefix(self, prefix: str = "") -> AsyncWatch[dict[str, Entry]]:
-        """Like `watch`, for up to 10,000 keys that begin with `prefix`.
+        """Like `watch`, for up to 10,000 keys with `prefix`.
 
-        The first dictionary has all keys that have a value. Each later one has keys that changed.
+        The first dictionary contains all existing keys, and later ones contain the changed keys.
         """
         self._client._reject_session("watches", "watch without the session")
         request = Request("GET", path("buckets", self.name, "keys"), {"prefix": prefix})
@@ -495,7 +494,7 @@ class AsyncBucket:
         return AsyncLock(self, key, lease, timeout, name)
 
     async def get_crdt(self, key: str, **options: Unpack[GetOptions]) -> CrdtValue | None:
-        """Reads a counter, set or map with its context. `None` if the key is absent."""
+        """Reads a counter, set or map with its context. `None` if the key does not exist."""
         check_options(options, GetOptions)
         return _values.parse_crdt(await self._send("GET", "crdt", key, options))
 
@@ -504,7 +503,7 @@ class AsyncBucket:
         return AsyncCounter(self, key)
 
     def set(self, key: str) -> AsyncSet:
-        """A set of texts, in a bucket of kind `set`."""
+        """A set of strings, in a bucket of kind `set`."""
         return AsyncSet(self, key)
 
     def map(self, key: str) -> AsyncMap:
@@ -512,13 +511,13 @@ class AsyncBucket:
         return AsyncMap(self, key)
 
     async def properties(self) -> dict[str, Any]:
-        """The properties of the bucket. If it was never created, these are the defaults."""
+        """Returns the bucket properties, or the defaults if the bucket was never created."""
         return await self._manage("GET")
 
     async def ensure(self, **properties: Unpack[BucketProperties]) -> AsyncBucket:
-        """Creates the bucket, or changes it, unless it has these properties. Returns the bucket.
+        """Creates or updates the bucket to match these properties, and returns it.
 
-        This needs the role `buckets` only if something has to be changed.
+        Requires the `buckets` role only if a change is needed.
         """
         check_options(properties, BucketProperties)
         wanted: dict[str, Any] = {**properties}
@@ -558,7 +557,7 @@ class AsyncBucket:
 
 
 class AsyncCrdtHandle:
-    """A value that operations change. It is in a key, or in a field of a map."""
+    """A handle to a CRDT: a whole key or a map field."""
 
     def __init__(self, bucket: AsyncBucket, key: str, fields: tuple[str, ...] = ()) -> None:
         self._bucket = bucket
@@ -567,7 +566,7 @@ class AsyncCrdtHandle:
         """The fields that lead to the value, from the outermost map."""
 
     async def delete(self, **options: Unpack[CrdtUpdateOptions]) -> int | None:
-        """Removes the content that a read returns, or with a context, what that covers.
+        """Removes the state covered by `context`, or by default the state that a read returns.
 
         Returns the fencing token if the bucket is linearizable.
         """
@@ -586,7 +585,7 @@ class AsyncCrdtHandle:
         return self._select(await self._bucket.get_crdt(self._key, **options))
 
     def _select(self, crdt: CrdtValue | UpdateResult | None) -> Any:
-        """This value in that of the key."""
+        """Extracts this handle's field from the value of the whole key."""
         value = crdt and crdt.value
         for field in self._fields:
             value = value and value.get(field)
@@ -597,7 +596,7 @@ class AsyncCrdtHandle:
             operation = {"update": {field: operation}}
         check_options(options, CrdtUpdateOptions)
         if options.get("again") and "op_id" not in options:
-            raise ValueError("again=True needs the op_id of the first attempt")
+            raise ValueError("again=True requires the op_id of the first attempt")
         params: dict[str, Any] = {**options}
         document = {**operation, **_pop_options(params, "context", "op_id", "again")}
         if has_increment(document):
@@ -610,55 +609,54 @@ class AsyncCrdtHandle:
 
 
 class AsyncCounter(AsyncCrdtHandle):
-    """A counter. If several clients add to it at the same time, every addition counts."""
+    """A counter CRDT. Concurrent increments are all counted."""
 
     async def get(self, **options: Unpack[GetOptions]) -> int:
-        """The number. 0 if nothing was counted."""
-        # Numbers of more than 64 bits are texts.
+        """Reads the counter. Returns 0 if it does not exist."""
+        # Integers wider than 64 bits are encoded as strings.
         return int(await self._read(options) or 0)
 
     async def add(self, by: int, **options: Unpack[IncrementOptions]) -> IncrementResult:
-        """Adds to the counter, and returns the new number. A negative number subtracts.
+        """Adds `by`, which may be negative, and returns the new value.
 
-        The number may lack what others have just added. To limit it, use `min` or `max`: if the
-        result would be less than `min`, or more than `max`, the call raises `ConditionError` and
-        changes nothing. For example, `add(-1, min=0)` reserves an item that is in stock.
+        The result may not include concurrent increments. If it would fall below `min` or exceed
+        `max`, the write is not applied and raises `ConditionError`. For example, `add(-1, min=0)`
+        reserves an item in stock.
 
-        After an unknown outcome, the client resends an addition without `ttl`. It counts once. To
-        repeat the call yourself after an error, give it an `op_id`, which is any unique text. Call
-        it again with the same `op_id` and `again=True`, within a minute.
+        After an unknown outcome, the client retries increments without a `ttl` or a condition, and
+        they count once. To retry a failed call yourself, pass a unique `op_id`, and repeat the call
+        within a minute with the same `op_id` and `again=True`.
         """
         check_options(options, IncrementOptions)
         deadline = self._bucket._client._sender.deadline(options)
         params: Any = {**options, "return_body": True}
         operation = {"increment": by, **_pop_options(params, "min", "max")}
         result = await self._change(params, operation)
-        # The answer lacks the number if another client has deleted the counter, or if the node had
-        # no memory for it.
+        # The response omits the value after a concurrent delete, or under memory pressure.
         reads = _read_options(options, deadline)
         try:
             value = self._select(result) if result else await self.get(**reads)
         except QuorateError as error:
-            text = f"the number was added, but the counter cannot be read: {error}"
+            text = f"increment applied, but reading the new value failed: {error}"
             raise NoResponseError(text, may_have_happened=True) from error
         number = IncrementResult(value or 0)
         number.fencing_token = result.fencing_token
         return number
 
     async def incr(self, **options: Unpack[IncrementOptions]) -> IncrementResult:
-        """Adds 1, and returns the new number. `max` is the same as in `add`."""
+        """Increments by 1, and returns the new value. See `add`."""
         return await self.add(1, **options)
 
     async def decr(self, **options: Unpack[IncrementOptions]) -> IncrementResult:
-        """Subtracts 1, and returns the new number. `min` is the same as in `add`."""
+        """Decrements by 1, and returns the new value. See `add`."""
         return await self.add(-1, **options)
 
 
 class AsyncSet(AsyncCrdtHandle):
-    """A set of texts. If several clients change it at the same time, all changes take effect."""
+    """An add-wins set of strings."""
 
     async def get(self, **options: Unpack[GetOptions]) -> set[str]:
-        """The elements."""
+        """Reads the elements."""
         return set(await self._read(options) or ())
 
     async def add(self, *elements: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
@@ -666,27 +664,27 @@ class AsyncSet(AsyncCrdtHandle):
         return await self._change(options, {"add": elements})
 
     async def remove(self, *elements: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
-        """Removes elements. An element that another client adds at the same time stays."""
+        """Removes elements. A concurrent add wins."""
         return await self._change(options, {"remove": elements})
 
 
 class AsyncMap(AsyncCrdtHandle):
-    """A map. Its fields are counters, sets, maps, registers and flags.
+    """A map CRDT whose fields are counters, sets, maps, registers and flags.
 
-    The name of a field ends with its kind. So `counter("visits")` is the field `visits_counter`.
+    Stored field names have a type suffix: `counter("visits")` is the field `visits_counter`. `get`,
+    `update` and `remove` use the stored names.
     """
 
     async def get(self, **options: Unpack[GetOptions]) -> dict[str, Any]:
-        """The fields, such as `{"name_register": "Ada", "visits_counter": 2}`."""
+        """Reads all fields, such as `{"name_register": "Ada", "visits_counter": 2}`."""
         return await self._read(options) or {}
 
     async def update(
         self, fields: Mapping[str, Any], **options: Unpack[CrdtUpdateOptions]
     ) -> UpdateResult:
-        """Changes several fields at once.
+        """Updates several fields in one write.
 
-        `fields` has the change of each, such as `{"name_register": "Ada", "visits_counter":
-        {"increment": 1}}`.
+        Example: `{"name_register": "Ada", "visits_counter": {"increment": 1}}`.
         """
         return await self._change(options, {"update": fields})
 
@@ -695,23 +693,23 @@ class AsyncMap(AsyncCrdtHandle):
         return await self._change(options, {"remove": fields})
 
     def counter(self, name: str) -> AsyncCounter:
-        """A field with a counter."""
+        """Returns a handle to a counter field."""
         return self._field(AsyncCounter, name, "counter")
 
     def set(self, name: str) -> AsyncSet:
-        """A field with a set."""
+        """Returns a handle to a set field."""
         return self._field(AsyncSet, name, "set")
 
     def map(self, name: str) -> AsyncMap:
-        """A field with a map."""
+        """Returns a handle to a nested map."""
         return self._field(AsyncMap, name, "map")
 
     def register(self, name: str) -> AsyncRegister:
-        """A field with a text."""
+        """Returns a handle to a register field."""
         return self._field(AsyncRegister, name, "register")
 
     def flag(self, name: str) -> AsyncFlag:
-        """A field that is set or not."""
+        """Returns a handle to a flag field."""
         return self._field(AsyncFlag, name, "flag")
 
     def _field(self, handle: type[HandleT], name: str, kind: str) -> HandleT:
@@ -719,20 +717,20 @@ class AsyncMap(AsyncCrdtHandle):
 
 
 class AsyncRegister(AsyncCrdtHandle):
-    """A text in a map. If several clients set it at the same time, the last one wins."""
+    """A last-writer-wins string in a map."""
 
     async def get(self, **options: Unpack[GetOptions]) -> str | None:
-        """The text, if the map has this field."""
+        """Reads the register. Returns `None` if the field does not exist."""
         text: str | None = await self._read(options)
         return text
 
     async def set(self, text: str, **options: Unpack[CrdtUpdateOptions]) -> UpdateResult:
-        """Sets the text."""
+        """Sets the register."""
         return await self._change(options, text)
 
 
 class AsyncFlag(AsyncCrdtHandle):
-    """A flag in a map. If one client sets it while another one clears it, it stays set."""
+    """An enable-wins boolean in a map."""
 
     async def get(self, **options: Unpack[GetOptions]) -> bool:
         """Whether the flag is set."""
@@ -744,12 +742,12 @@ class AsyncFlag(AsyncCrdtHandle):
 
 
 def _apply_merge(entry: Entry, merge: Callable[[list[Any]], T]) -> T:
-    """Calls the function of an update."""
+    """Decodes the siblings, and calls the merge function of `update_json`."""
     merged = merge([_values.decode_json(entry.key, value) for value in entry.siblings])
     if merged is None:
         raise TypeError(
-            f"'{entry.key}' was not changed, because the function returned None: it must return "
-            "the new value"
+            f"merge function returned None: '{entry.key}' was not updated; "
+            "it must return the new value"
         )
     return merged
 
@@ -766,13 +764,13 @@ def _remaining_s(deadline: float) -> float:
 
 
 def _pop_options(params: dict[str, Any], *names: str) -> dict[str, Any]:
-    """Takes these options out of the parameters, and returns those that have a value."""
+    """Removes these options from `params`, and returns those that are not `None`."""
     given = {name: params.pop(name, None) for name in names}
     return {name: value for name, value in given.items() if value is not None}
 
 
 def _preconditions(params: dict[str, Any]) -> dict[str, str]:
-    """Takes the context and the conditions out of the parameters, and returns their headers."""
+    """Removes the context and conditions from `params`, and returns them as headers."""
     given = _pop_options(params, "context", "if_absent", "if_present", "if_match")
     headers = {}
     if "context" in given:
@@ -787,7 +785,7 @@ def _preconditions(params: dict[str, Any]) -> dict[str, str]:
 
 
 def _encode_operation(operation: BatchOperation) -> dict[str, Any]:
-    """The operation as the nodes read it."""
+    """Converts a batch operation to its wire format."""
     check_options(operation, BatchOperation)
     document = encode_ttls(operation)
     if "value" in document or "json" in document:

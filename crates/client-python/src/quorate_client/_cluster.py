@@ -1,4 +1,4 @@
-"""Finds the cluster that the environment names."""
+"""Cluster discovery from the environment."""
 
 from __future__ import annotations
 
@@ -14,23 +14,17 @@ else:
 
 
 def urls() -> list[str]:
-    """The URLs in the `client.toml` that `QUORATE_CONFIG` names.
-
-    Without this variable, those of the cluster that the same user runs with `quorate dev`.
-    """
+    """The URLs from the `client.toml` in `QUORATE_CONFIG`, or of the user's `quorate dev`."""
     file = os.environ.get("QUORATE_CONFIG") or _dev_config()
     if not file:
         raise ValueError(
-            "no cluster is named: give the URL of a node, set QUORATE_CONFIG to the path of the "
-            "client.toml that `quorate init` wrote, or start `quorate dev`"
+            "no cluster configured; pass a node URL, set QUORATE_CONFIG to a client.toml, "
+            "or start `quorate dev`"
         )
     config = tomllib.loads(Path(file).read_text())
     urls: list[str] = config.get("urls", [])
     if not urls:
-        raise ValueError(
-            f'{file} has no URLs: add a line such as urls = ["http://node-1:8080"], or give the '
-            "URL of a node"
-        )
+        raise ValueError(f'{file} has no URLs; add a line such as urls = ["http://node-1:8080"]')
     return urls
 
 

@@ -1,4 +1,4 @@
-"""The errors, and whether a failed request may have happened."""
+"""Exception types."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ if TYPE_CHECKING:
 
 
 class QuorateError(Exception):
-    """Why a request failed. The two attributes say what the caller can do about it."""
+    """The base class of request errors. Its attributes indicate whether a retry is safe."""
 
     may_have_happened: bool = False
-    """Whether the request may have been carried out. If not, it has changed nothing."""
+    """Whether the write may have been applied. If false, it was definitely not applied."""
 
     is_retryable: bool = False
-    """Whether the same request may succeed a little later. If it may have happened, repeating it
-    may apply it twice."""
+    """Whether the failure is transient. A retry after an unknown outcome may apply twice."""
 
 
 class ProblemError(QuorateError):
-    """A node did not carry out the request, or does not know its outcome."""
+    """An error response from a node: the request was rejected, or its outcome is unknown."""
 
     def __init__(self, document: Mapping[str, Any], is_write: bool) -> None:
         super().__init__(f"{document['title']}: {document['detail']}")
@@ -37,11 +36,11 @@ class ProblemError(QuorateError):
 
 
 class ConditionError(ProblemError):
-    """The condition of a write does not hold, or a counter would be out of its bounds."""
+    """A write condition failed, or an increment would violate its bound."""
 
 
 class NoResponseError(QuorateError):
-    """No node could be reached, or the connection broke before the answer arrived."""
+    """No node was reachable, or the connection failed before the response arrived."""
 
     is_retryable = True
 
@@ -51,19 +50,19 @@ class NoResponseError(QuorateError):
 
 
 class SiblingsError(QuorateError):
-    """The key has several values, and the caller expected one."""
+    """The key has conflicting siblings where a single value was expected."""
 
     def __init__(self, entry: Entry) -> None:
         super().__init__(
-            f"'{entry.key}' has {len(entry.siblings)} values: merge them, and put the result with "
-            "their context, or use update_json"
+            f"conflicting siblings: '{entry.key}' has {len(entry.siblings)} values; "
+            "pass resolve= to get_json() or json()"
         )
         self.entry = entry
         """The values and their context."""
 
 
 class ContentionError(QuorateError):
-    """An update was not stored, because other writes always came first."""
+    """An update was not applied, because it conflicted with other writes until the timeout."""
 
     is_retryable = True
 
@@ -74,17 +73,17 @@ class LockedError(QuorateError):
     is_retryable = True
 
     def __init__(self, key: str, holder: str) -> None:
-        super().__init__(f"the lock '{key}' is held by {holder}")
+        super().__init__(f"lock '{key}' is held by {holder}")
         self.holder = holder
         """The holder's name: by default, its host and process id."""
 
 
 class LockLostError(QuorateError):
-    """The lease of a lock has ended, so another client may hold the lock."""
+    """The lease expired, so another client may hold the lock."""
 
 
 class BatchError(QuorateError):
-    """Operations of a batch failed. Those without an error were carried out.
+    """Some batch operations failed. The others succeeded.
 
     A batch with `atomic` raises the error of a single write instead.
     """
@@ -94,7 +93,7 @@ class BatchError(QuorateError):
     ) -> None:
         first = min(errors)
         failed = f"{len(errors)} of {len(results)} operations failed"
-        super().__init__(f"{failed}, the first at index {first}: {errors[first]}")
+        super().__init__(f"{failed}; first error at index {first}: {errors[first]}")
         self.errors = errors
         """The errors, by the index of their operation."""
         self.results = results
@@ -104,7 +103,7 @@ class BatchError(QuorateError):
 
 
 def lacks_primary(error: QuorateError | None) -> bool:
-    """Whether a node has refused a request because no primary of its key has answered."""
+    """Whether the request was rejected because no primary responded."""
     if not isinstance(error, ProblemError):
         return False
     return error.status == 503 and error.document.get("answered") == 0

@@ -40,14 +40,14 @@ WAIT_MAX_S = 5.0
 NOT_A_LOCK = ("conflict", "impossible", "not-found")
 # How often the holder reads its clocks. Timers do not count the time of a system suspend.
 CLOCK_INTERVAL_S = 0.1
-# The mean pause after a failed request.
+# The mean backoff after a failed request.
 BACKOFF_S = 0.1
 # How long a release is retried.
 RELEASE_TIMEOUT_S = 5.0
 
 
 class Timestamp:
-    """The present time, by two clocks.
+    """A reading of both the monotonic clock and the wall clock.
 
     The monotonic clock stops during a system suspend, and the wall clock does not. A step of the
     wall clock can only shorten a lease.
@@ -62,7 +62,7 @@ class Timestamp:
 
 
 class Lease:
-    """A lease as its holder sees it."""
+    """The holder's view of a lease."""
 
     def __init__(self, usable_s: float, sent_at: Timestamp) -> None:
         self._usable_s = usable_s
@@ -89,7 +89,7 @@ class Lease:
 
 
 class LockAcquisition:
-    """The requests of one acquisition of a lock."""
+    """Sends the acquire, renew and release requests for one acquisition."""
 
     def __init__(self, bucket: AsyncBucket, key: str, lease_s: float, name: str | None) -> None:
         self._bucket = bucket
@@ -137,7 +137,9 @@ class LockAcquisition:
             raise
         # After a late response, too little of the lease remains for the first renewal.
         if sent_at.elapsed_s() >= self._lease_s / 2:
-            raise NoResponseError("no response within half of the lease", may_have_happened=True)
+            raise NoResponseError(
+                "lock granted too late: half of the lease has elapsed", may_have_happened=True
+            )
         return int(response.headers["Quorate-Fencing-Token"]), Lease(
             USABLE * self._lease_s, sent_at
         )
@@ -167,7 +169,7 @@ class LockAcquisition:
             try:
                 if await self._send_as_holder("DELETE") or may_have_released:
                     return
-                raise LockLostError(f"the lock '{self._key}' was lost before its release")
+                raise LockLostError(f"lock '{self._key}' was lost before it was released")
             except QuorateError as error:
                 may_have_released |= error.may_have_happened
                 if not error.is_retryable or time.monotonic() >= deadline:
@@ -175,7 +177,7 @@ class LockAcquisition:
             await self._back_off()
 
     async def _send_as_holder(self, method: str) -> bool:
-        """Sends a renewal or a release. Returns whether the lock still had this client."""
+        """Sends a renewal or a release. Returns whether this client still held the lock."""
         try:
             await self._send(method)
         except ProblemError as error:
@@ -189,7 +191,7 @@ class LockAcquisition:
         return await self._bucket._send(method, "locks", self._key, options, wait_s=wait_s)
 
     async def _back_off(self) -> None:
-        """The jitter keeps clients from retrying in step."""
+        """Sleeps with jitter, to avoid synchronized retries."""
         await self._transport.sleep(BACKOFF_S * random.uniform(0.5, 1.5))
 
 
@@ -223,7 +225,7 @@ class AsyncLock:
         self._name = name
         self._lease_s = seconds(lease)
         if not LEASE_MIN_S <= self._lease_s <= LEASE_MAX_S:
-            raise ValueError("a lease must be from 1 second to 1 day")
+            raise ValueError("lease must be between 1 second and 1 day")
         self._timeout_s = math.inf if timeout is None else seconds(timeout) if timeout else 0.0
         self._holding: HeldLock | None = None
 
@@ -235,26 +237,26 @@ class AsyncLock:
         invalid, the bucket is not linearizable, or the key has another kind of value.
         """
         if self._holding:
-            raise RuntimeError(f"the lock '{self._key}' is acquired already: release it first")
+            raise RuntimeError(f"lock '{self._key}' is already held; locks are not reentrant")
         claim = LockAcquisition(self._bucket, self._key, self._lease_s, self._name)
         token, lease = await claim.acquire(self._timeout_s)
         renewal = self._bucket._client._sender.transport.spawn(claim.keep_renewing(lease))
         self._holding = HeldLock(claim, token, lease, renewal)
-        # The renewals stop if the program forgets the lock.
+        # Renewal stops if the lock is garbage-collected.
         self._end_lease = weakref.finalize(self, lease.end)
 
     @property
     def fencing_token(self) -> int:
-        """Greater than the token of each earlier holder, and less than that of each later one."""
+        """A token that increases strictly with each acquisition."""
         return self._acquired().token
 
     def is_held(self) -> bool:
-        """Whether the lease still lasts. A lost lease never comes back."""
+        """Whether the lease is still valid. A lost lease is never regained."""
         holding = self._holding
         return holding is not None and holding.lease.remaining_s() > 0
 
     async def lost(self) -> None:
-        """Waits until the lock is released, or its lease is lost. This waits for no request.
+        """Waits until the lock is released or its lease is lost, even if a renewal hangs.
 
         The lease is lost if no renewal was confirmed for nine tenths of it, or if the key was
         deleted or overwritten.
@@ -263,9 +265,9 @@ class AsyncLock:
             await holding.claim.wait(holding.lease, 0)
 
     async def release(self) -> None:
-        """Releases the lock. This leaves the key alone if another client holds it by now.
+        """Releases the lock. Has no effect on a later holder.
 
-        Raises `LockLostError` if the key no longer names this holder. After any other error, other
+        Raises `LockLostError` if this client no longer holds the lock. After any other error, other
         clients wait for at most one lease.
         """
         holding, self._holding = self._acquired(), None
@@ -277,7 +279,7 @@ class AsyncLock:
 
     def _acquired(self) -> HeldLock:
         if self._holding is None:
-            raise RuntimeError(f"the lock '{self._key}' is not acquired")
+            raise RuntimeError(f"lock '{self._key}' is not held")
         return self._holding
 
     async def __aenter__(self) -> AsyncLock:
@@ -294,4 +296,4 @@ class AsyncLock:
             # Any other error only delays others, so it must not look like a failure of the work.
             is_lost |= isinstance(error, LockLostError)
         if is_lost and kind is None:
-            raise LockLostError(f"the lease of '{self._key}' ended before the lock was released")
+            raise LockLostError(f"lock '{self._key}' was lost: its lease expired")

@@ -1,4 +1,4 @@
-"""Connections, and how many requests use them at the same time."""
+"""The connection pool and its concurrency limit."""
 
 from __future__ import annotations
 
@@ -15,18 +15,17 @@ from urllib.parse import urlsplit
 
 import httpx
 
-# How many requests of a client are under way at the same time. The others wait for their turn, and
-# their timeouts begin only then.
+# The maximum number of in-flight requests per client. Queueing does not count towards the timeout.
 REQUESTS_MAX = 100
-# How long a connection may be unused before the client closes it, when another request ends.
+# The idle timeout of connections. It is checked whenever a request completes.
 IDLE_MAX_S = 5.0
 
 
 class Pool:
-    """The connections of a client in one process, and in one event loop if there is any.
+    """A connection pool for one process and, if there is one, one event loop.
 
-    Each request has an `httpx` client to itself. One that is shared by many requests looks at all
-    its connections for each of them, so 1,000 requests would take minutes.
+    Each request has exclusive use of an `httpx` client. A shared one scans all its connections per
+    request, so 1,000 concurrent requests would take minutes.
     """
 
     def __init__(
@@ -34,14 +33,14 @@ class Pool:
     ) -> None:
         """`new_http` creates an `httpx.AsyncClient`, or a blocking one with the same methods."""
         self.semaphore = semaphore
-        """Each request holds one of `REQUESTS_MAX` places."""
+        """Limits the in-flight requests to `REQUESTS_MAX`."""
         self.process = os.getpid()
         self.new_http = new_http
         self._idle: deque[tuple[Any, float]] = deque()
-        """Unused `httpx` clients, and since when. Those that were used last are at the end."""
+        """Idle `httpx` clients with the time of their last use, oldest first."""
 
     async def send(self, method: str, url: str, **parts: Any) -> httpx.Response:
-        """Sends a request, and returns the whole answer."""
+        """Sends a request, and reads the complete response."""
         try:
             http, _ = self._idle.pop()
         except IndexError:
@@ -59,7 +58,7 @@ class Pool:
             pass
 
     async def _close_one(self, unused_s: float) -> bool:
-        """Closes the `httpx` client that was unused for longest, if it was so for this long."""
+        """Closes the least recently used `httpx` client if it has been idle for `unused_s`."""
         try:
             http, since = self._idle.popleft()
         except IndexError:
@@ -72,13 +71,12 @@ class Pool:
 
 
 class Transport(Protocol):
-    """The part of the client that waits."""
+    """Abstracts blocking and asynchronous I/O."""
 
     def pool(self) -> Pool:
-        """The connections of this process and event loop.
+        """The pool for the current process and event loop.
 
-        A process that is forked gets its own. If it shared those of its parent, each of the two
-        would read answers to the other's requests.
+        A forked process gets a new pool, because shared connections would mix up responses.
         """
 
     async def sleep(self, seconds: float) -> None: ...
@@ -88,7 +86,7 @@ class Transport(Protocol):
 
 
 class BlockingSemaphore(threading.Semaphore):
-    """Places for threads."""
+    """A thread semaphore that supports `async with`."""
 
     async def __aenter__(self) -> None:
         self.acquire()
@@ -98,10 +96,10 @@ class BlockingSemaphore(threading.Semaphore):
 
 
 def http_options(given: Mapping[str, Any], urls: Sequence[str]) -> dict[str, Any]:
-    """The options of all `httpx` clients for these nodes.
+    """The options shared by all `httpx` clients for these nodes.
 
-    They share a TLS context, which takes long to create. Requests to this machine never go through
-    a proxy that the environment names, even if `NO_PROXY` does not list its addresses.
+    The TLS context is shared because it is expensive to create. Loopback requests bypass proxies
+    from the environment, regardless of `NO_PROXY`.
     """
     options = {**given, "verify": httpx.create_ssl_context(verify=given.get("verify", True))}
     if not given.get("proxy"):

@@ -1,4 +1,4 @@
-"""Requests without the address of a node, and their options."""
+"""Request options, their validation, and node-independent requests."""
 
 from __future__ import annotations
 
@@ -17,88 +17,88 @@ if TYPE_CHECKING:
 
 Quorum = Union[int, Literal["one", "quorum", "all", "local_quorum", "each_quorum"]]
 
-# How long a request may take: a number of seconds, or a `timedelta`.
+# A request timeout, in seconds or as a `timedelta`.
 Timeout = Union[float, timedelta]
 
-# How long a value lives: a number of seconds, or a text such as "30m" or "none".
+# A time to live: seconds, a `timedelta`, or a string such as "30m" or "none".
 Ttl = Union[float, timedelta, str]
 
 # The options that may be `None`. For `json`, this is a value. For the others, it is the default.
 NULLABLE = {"r", "pr", "w", "pw", "dw", "sloppy", "timeout", "ttl", "ttl_if_new", "touch", "json"}
 
-# Pairs of options of which one would replace the other.
+# Mutually exclusive options.
 EXCLUSIVE = [("if_present", "if_match"), ("value", "json")]
 
 
 class ReadOptions(TypedDict, total=False):
-    """Options of reads. The defaults of all but `timeout` are properties of the bucket."""
+    """Options shared by all reads. All but `timeout` default to the bucket properties."""
 
-    r: Quorum  # How many replicas must answer.
+    r: Quorum  # The read quorum: how many replicas must respond.
     pr: Quorum  # How many of these must be primaries.
-    sloppy: bool  # Whether other nodes may replace unreachable primaries.
-    timeout: Timeout | None  # How long the request may take. Default: that of the client.
+    sloppy: bool  # Whether fallbacks may replace unreachable primaries.
+    timeout: Timeout | None  # The request timeout. Defaults to the client's.
 
 
 class GetOptions(ReadOptions, total=False):
-    """Options of reads of one key."""
+    """Options for single-key reads."""
 
-    touch: Ttl | None  # Keeps the value for at least this time from now on. This is a write.
+    touch: Ttl | None  # Extends the TTL to at least this duration. This is a write.
 
 
 class WriteOptions(ReadOptions, total=False):
-    """Options of writes. Only writes that begin with a read take `r` and `pr`."""
+    """Options shared by all writes. `r` and `pr` are errors unless the write reads first."""
 
-    w: Quorum  # How many replicas must have stored the write.
+    w: Quorum  # The write quorum: how many replicas must acknowledge.
     pw: Quorum  # How many of these must be primaries.
     dw: Quorum  # How many nodes must have synced the write to disk.
 
 
 class ConditionalOptions(WriteOptions, total=False):
-    """Options of writes that replace or remove something."""
+    """Options for writes that accept a causal context or a condition."""
 
-    # Of an earlier answer for the key. The write removes only what it covers. A result without a
-    # context has `None`, which is refused.
+    # The causal context from an earlier response. The write replaces only the values it covers.
+    # Passing `None` is an error.
     context: str | None
     if_absent: bool  # Writes only if the key has no value.
     if_present: bool  # Writes only if the key has a value.
     # Writes only if the key has exactly the value with this `dot`. For a counter, set or map, it is
-    # the `context` of an earlier answer.
+    # the `context` from an earlier response.
     if_match: str
 
 
 class PutOptions(ConditionalOptions, total=False):
-    """Options of puts."""
+    """Options for puts."""
 
-    ttl: Ttl | None  # How long the value lives, in seconds, or "30m". Default: that of the bucket.
-    ttl_if_new: Ttl | None  # The same if the key has no value. Otherwise, the old expiry stays.
+    ttl: Ttl | None  # The time to live. Defaults to the bucket's.
+    ttl_if_new: Ttl | None  # Like `ttl`, but an existing key keeps its expiry time.
     content_type: str
-    meta: Mapping[str, str]  # Is stored with the value.
+    meta: Mapping[str, str]  # User metadata, stored with the value.
 
 
 class CrdtWriteOptions(ConditionalOptions, total=False):
-    """Options of operations on counters."""
+    """Options shared by all CRDT updates."""
 
-    op_id: str  # A unique text, with which the operation can be repeated.
-    again: bool  # Whether it may have been carried out before under this id.
-    ttl: Ttl | None  # How long the whole value lives from now on. Default: as before.
+    op_id: str  # A unique ID that makes retries idempotent.
+    again: bool  # Whether this is a retry of an operation with the same `op_id`.
+    ttl: Ttl | None  # The new TTL of the whole key. Unchanged by default.
     ttl_if_new: Ttl | None  # The same, but only if the operation creates the value.
 
 
 class IncrementOptions(CrdtWriteOptions, total=False):
-    """Options of additions to counters. An addition has at most one bound."""
+    """Options for counter increments. `min` and `max` are mutually exclusive."""
 
     min: int  # Adds only if the result is at least this number.
     max: int  # Adds only if the result is at most this number.
 
 
 class CrdtUpdateOptions(CrdtWriteOptions, total=False):
-    """Options of operations on sets and maps."""
+    """Options for set and map updates."""
 
     return_body: bool  # Whether it returns the new value.
 
 
 class BucketProperties(TypedDict, total=False):
-    """Properties of a bucket. "Using a cluster" describes them."""
+    """Bucket properties. See `docs/using/buckets.md`."""
 
     kind: Literal["register", "lww", "counter", "set", "map", "redis"]
     consistency: Literal["eventual", "linearizable"]
@@ -124,10 +124,10 @@ class _Operation(TypedDict):
 
 
 class BatchOperation(_Operation, total=False):
-    """One operation of a batch, with the members that "Using a cluster" describes."""
+    """One operation in a batch. See `docs/using/buckets.md`."""
 
-    value: str | bytes  # For `put`: a text or bytes.
-    json: Any  # For `put`, instead of `value`: anything that JSON can express.
+    value: str | bytes  # For `put`: a string or bytes.
+    json: Any  # For `put`, instead of `value`: any JSON-serializable value.
     content_type: str
     meta: Mapping[str, str]
     context: str
@@ -149,7 +149,7 @@ class BatchOperation(_Operation, total=False):
 
 @dataclass(frozen=True)
 class Request:
-    """A request that any node can answer."""
+    """An HTTP request that can be sent to any node."""
 
     method: str
     path: str
@@ -166,11 +166,11 @@ class Request:
     wait_s: float = 0.0
     """For a long poll: how long the node may wait, in addition to the timeout."""
     session: SessionTokens | None = None
-    """What the session has seen of the key, if the request belongs to a session."""
+    """The key's session tokens, if the request belongs to a session."""
 
     @property
     def kind(self) -> tuple[str, int]:
-        """Is the same for requests to the same route."""
+        """Identifies the route, for latency tracking."""
         return self.method, self.path.count("/")
 
     @property
@@ -179,7 +179,7 @@ class Request:
 
     @property
     def is_idempotent(self) -> bool:
-        """Whether the client may send the request again after an unknown outcome.
+        """Whether the request is safe to retry after an unknown outcome.
 
         The first attempt may still run after later writes, and must not undo them. This holds only
         for reads, and for increments that have an id and set no `ttl`.
@@ -192,14 +192,14 @@ class Request:
         return _only_increments(self.json) and not has_condition
 
     def as_retry(self) -> Request:
-        """The request to send if this one may have been carried out."""
+        """The request to send after an unknown outcome."""
         if self.json and "op_id" in self.json:
             return replace(self, json={**self.json, "again": True})
         return self
 
 
 def has_increment(operation: Any) -> bool:
-    """Whether an operation adds to a counter, also in a field of a map."""
+    """Whether an operation increments a counter, including nested map fields."""
     if not isinstance(operation, Mapping):
         return False
     fields = operation.get("update")
@@ -209,7 +209,7 @@ def has_increment(operation: Any) -> bool:
 
 
 def _only_increments(operation: Any) -> bool:
-    """Whether an operation only adds to counters, also in the fields of a map."""
+    """Whether an operation consists only of increments, including nested map fields."""
     if not isinstance(operation, Mapping):
         # A number is short for an increment. `True` is a number too, and enables a flag.
         return type(operation) is int
@@ -224,7 +224,7 @@ def path(*parts: str) -> str:
     for part in parts:
         if not isinstance(part, str):
             raise TypeError(
-                f"keys and names of buckets are text, not {type(part).__name__}: {part!r}"
+                f"keys and bucket names must be str, not {type(part).__name__}: {part!r}"
             )
     # '.' and '..' would be removed from the path if their dots were not encoded.
     encoded = [quote(part, safe="").replace(".", "%2E") for part in parts]
@@ -232,54 +232,51 @@ def path(*parts: str) -> str:
 
 
 def seconds(timeout: Timeout) -> float:
-    """The number of seconds of a timeout."""
+    """Validates a timeout, and converts it to seconds."""
     number = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     if not isinstance(number, (int, float)):
         raise TypeError(
-            f"a timeout is a number of seconds or a timedelta, not {type(timeout).__name__}"
+            f"timeout must be a number of seconds or a timedelta, not {type(timeout).__name__}"
         )
     if not number > 0:
-        raise ValueError(f"a timeout is a positive number of seconds, not {number}")
+        raise ValueError(f"timeout must be a positive number of seconds, not {number}")
     return number
 
 
 def check_options(options: Mapping[str, Any], declared: Any, **flags: bool) -> None:
-    """Checks that the `TypedDict` of a method declares each option, and that none would be lost.
+    """Rejects options that are unknown to the `declared` TypedDict, or that would be ignored.
 
-    `flags` are other arguments of the method. Nodes check what depends on the operation.
+    `flags` are the method's other arguments. The server performs operation-specific validation.
     """
     known = declared.__required_keys__ | declared.__optional_keys__
     for name in options.keys() - known:
-        raise TypeError(f"'{name}' is not an option here: use {', '.join(sorted(known))}")
+        raise TypeError(f"unsupported option '{name}'; valid options: {', '.join(sorted(known))}")
     _check_identifiers(options)
     for name, value in {**options, **flags}.items():
         if value is None and name not in NULLABLE:
-            raise TypeError(f"{name} cannot be None: give it a value, or leave it out")
+            raise TypeError(f"{name} must not be None; pass a value or omit it")
     for one, other in EXCLUSIVE:
         if one in options and other in options and options[one] is not False:
-            raise ValueError(f"both {one} and {other} are given: give one of them")
+            raise ValueError(f"{one} and {other} are mutually exclusive")
 
 
 def _check_identifiers(options: Mapping[str, Any]) -> None:
-    """Checks that `context` and `if_match` are texts, and not the object that has the text."""
+    """Checks that `context` and `if_match` are strings rather than result objects."""
     context = options.get("context", "")
     if context is None:
-        raise TypeError('context cannot be None: give "none" if you have read no value')
+        raise TypeError('context must not be None; pass "none" for an empty context')
     if not isinstance(context, str):
-        raise TypeError(
-            f"context is the text in the `context` of an earlier answer, not the whole "
-            f"{type(context).__name__}"
-        )
+        raise TypeError(f"context must be str, not {type(context).__name__}; pass entry.context")
     if_match = options.get("if_match", "")
     if not isinstance(if_match, str):
         raise TypeError(
-            "if_match is a text: the `dot` of a value, as in found.one().dot, or the `context` of "
-            f"a counter, set or map, as in shown.context. It is not {type(if_match).__name__}"
+            f"if_match must be str, not {type(if_match).__name__}; "
+            "pass entry.one().dot, or the context of a CRDT"
         )
 
 
 def duration(ttl: Ttl) -> str:
-    """A time to live as nodes read it."""
+    """Converts a TTL to its wire format."""
     if isinstance(ttl, str):
         return ttl
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
@@ -287,14 +284,14 @@ def duration(ttl: Ttl) -> str:
 
 
 def encode_ttls(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options, with times to live as nodes read them. Leaves out those that are `None`."""
+    """Converts the TTL options to their wire format, and omits those that are `None`."""
     ttls = {name: options[name] for name in ("ttl", "ttl_if_new", "touch") if name in options}
     others = {name: value for name, value in options.items() if name not in ttls}
     return others | {name: duration(ttl) for name, ttl in ttls.items() if ttl is not None}
 
 
 def duration_ms(text: Any) -> Any:
-    """The milliseconds of such a text, for comparisons. Returns anything else unchanged."""
+    """Parses a duration string to milliseconds. Returns other values unchanged."""
     units = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
     if not (isinstance(text, str) and re.fullmatch(r"(\d+(ms|s|m|h|d))+", text)):
         return text
@@ -302,9 +299,9 @@ def duration_ms(text: Any) -> Any:
 
 
 def new_op_id() -> str:
-    """A UUID of version 7. It contains the time, so nodes can refuse a repetition that is too late.
+    """Generates a UUIDv7, whose timestamp lets the server reject late retries.
 
-    Each id is random. If ids were counted up, two processes after a fork would use the same ones.
+    IDs are random because a sequence would repeat in forked processes.
     """
     time_ms = time.time_ns() // 1_000_000
     random = secrets.randbits(74)

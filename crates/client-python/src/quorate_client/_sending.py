@@ -1,4 +1,4 @@
-"""Sends a request to one node after the other until one has answered."""
+"""Retries and failover between nodes."""
 
 from __future__ import annotations
 
@@ -18,27 +18,23 @@ from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
 
 TIMEOUT_DEFAULT_S = 5.0
-# A node that can be reached accepts a connection in a fraction of this time. It is long enough for
-# one lost packet.
+# Long enough to tolerate one lost packet.
 CONNECT_TIMEOUT_S = 2.0
-# How long the client waits for a node before it asks the next one: this time, or several times as
-# long as such requests usually take. The time doubles with each further attempt.
+# The per-attempt timeout before failover is a multiple of the route's mean latency, with this
+# minimum. It doubles with each attempt.
 ATTEMPT_TIMEOUT_MIN_S = 0.2
 ATTEMPT_TIMEOUT_FACTOR = 4
-# The weight of a new answer in the usual time.
+# The weight of a new sample in the moving average of the latency.
 LATENCY_EWMA_WEIGHT = 0.125
-# How long the client waits after the timeout of the request. The node answers when that timeout
-# ends, and its answer says more than a timeout of the client.
+# Extra time to wait for the server's timeout response, which has more detail than a local timeout.
 GRACE_PERIOD_S = 0.5
-# A node sends a comment on a quiet stream every 15 s. The client gives up after two missing ones.
+# Nodes send a keepalive every 15 s. The client reconnects after missing two.
 STREAM_IDLE_TIMEOUT_S = 40.0
 
-# The upper bound of the random pause before the first retry. It doubles with each further one, up
-# to a maximum.
+# Exponential backoff with full jitter.
 BACKOFF_INITIAL_S = 0.02
 BACKOFF_MAX_S = 1.0
-# How many retries the client makes per request on average, and the size of a burst. More of them do
-# not help if so many requests fail. The Rust client has the same limits.
+# The retry budget, a token bucket with the same limits as in the Rust client.
 RETRIES_PER_REQUEST = 0.2
 RETRIES_BURST = 1_000.0
 
@@ -47,7 +43,7 @@ NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 
 
 class Sender:
-    """Sends requests to the first node that works."""
+    """Sends requests, with failover, exponential backoff and a retry budget."""
 
     def __init__(
         self,
@@ -60,25 +56,23 @@ class Sender:
         self.timeout_s = TIMEOUT_DEFAULT_S if timeout is None else seconds(timeout)
         self._urls = urls
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        # The index of the node that gets the next request. The client leaves a node that does not
-        # answer, and returns to it only if all others fail, too.
+        # The index of the current node. It changes only on failure.
         self._node = 0
         self._retries_left = RETRIES_BURST
-        # How long an answer usually takes, by the kind of the request.
+        # The mean latency per route.
         self._latency_s: dict[tuple[str, int], float] = {}
 
     def deadline(self, options: Mapping[str, Any]) -> float:
-        """When a request with these options has to end."""
+        """The monotonic deadline for a request with these options."""
         timeout = options.get("timeout")
         return time.monotonic() + (self.timeout_s if timeout is None else seconds(timeout))
 
     async def send(self, request: Request) -> httpx.Response:
-        """Sends the request until a node has carried it out, and returns the answer.
+        """Sends the request with retries, and returns the response.
 
-        If a write may have been carried out, it is sent again only if it is repeatable. Raises the
-        error of the last attempt that may have been carried out, or else the last refusal, or else
-        the last error. If a node has refused the request, and no other node can be reached, the
-        refusal is raised at once.
+        After an unknown outcome, only idempotent requests are retried. Raises, in order of
+        precedence, the last unknown outcome, the last rejection, or the last error. A rejection is
+        raised immediately if all other nodes are unreachable.
         """
         pool = self.transport.pool()
         # Lock waiters must not fill the pool, which would block the holder's renewals.
@@ -102,7 +96,7 @@ class Sender:
         while True:
             node = self._node
             attempts += 1
-            # The pause before a retry may end after the deadline.
+            # The backoff may end after the deadline.
             left_s = max(deadline - time.monotonic(), 0.001)
             limit_s = left_s + request.wait_s + GRACE_PERIOD_S
             limits = httpx.Timeout(limit_s, connect=min(left_s, CONNECT_TIMEOUT_S))
@@ -122,7 +116,7 @@ class Sender:
                 if not _should_retry(error):
                     raise unknown or error
                 if rejection and not unknown and len(unreachable) == len(self._urls) - 1 > 0:
-                    # The next request begins with the only node that answers.
+                    # The next request starts at the only reachable node.
                     [self._node] = set(range(len(self._urls))) - unreachable
                     raise rejection
                 self._node = (node + 1) % len(self._urls)
@@ -173,7 +167,7 @@ class Sender:
         # Only a node sends this header, and a proxy may remove it.
         if response.headers.get("Quorate-Request-Id", request_id) != request_id:
             await pool.close()
-            reason = "an answer to another request came, perhaps from the cache of a proxy"
+            reason = "request ID mismatch; check for a caching proxy"
             raise no_response(url, request.is_write, reason)
         if request.session:
             request.session.store(tokens, response.headers.get("Quorate-Session"))
@@ -182,9 +176,9 @@ class Sender:
     async def open_stream(
         self, connection: AsyncExitStack, request: Request, last_id: str, failures: int
     ) -> httpx.Response:
-        """Asks a node for server-sent events. Each failure selects the next node.
+        """Opens a server-sent event stream. Each failure selects the next node.
 
-        The stream takes no place in the pool, because it would keep that place forever.
+        Streams are long-lived, so they do not count towards the pool's concurrency limit.
         """
         url = self._urls[(self._node + failures) % len(self._urls)]
         http = self.transport.pool().new_http()
@@ -198,50 +192,53 @@ class Sender:
         if not response.headers.get("content-type", "").startswith("text/event-stream"):
             await response.aread()
             _raise_for_problem(response, is_write=False)
-            raise QuorateError(f"{url} sends no events: watches need Quorate 0.2.0 or newer")
+            raise QuorateError(
+                f"no event stream from {url}; watches require Quorate 0.2.0 or newer"
+            )
         return response
 
 
 def resolve_urls(urls: Sequence[str]) -> list[str]:
-    """The URLs of the nodes. Without any, those of the cluster that the environment names."""
+    """Validates the node URLs, or discovers them from the environment if there are none."""
     return [_validate_url(url) for url in urls or _cluster.urls()]
 
 
 def _validate_url(url: str) -> str:
     if not isinstance(url, (str, PurePath)):
         raise TypeError(
-            f"the URL of a node is text, not {type(url).__name__}: write "
+            f"node URL must be str, not {type(url).__name__}; use "
             "Client('http://node-1:8080', 'http://node-2:8080')"
         )
     text = str(url)
     scheme, _, address = text.rpartition("://")
     if not address or address.startswith(("/", ".", "~")) or address.endswith(".toml"):
         raise ValueError(
-            f"'{text}' is not the URL of a node, such as 'http://node-1:8080'. To use a "
-            "client.toml, set the environment variable QUORATE_CONFIG to its path, and write "
-            "Client()"
+            f"invalid node URL '{text}': expected http://HOST:PORT; to use a client.toml, "
+            "set the environment variable QUORATE_CONFIG and call Client()"
         )
     if scheme.lower() not in ("http", "https"):
-        raise ValueError(f"'{text}' is not the URL of a node: write 'http://{address}'")
+        raise ValueError(
+            f"invalid node URL '{text}': scheme must be http(s); use 'http://{address}'"
+        )
     return text.rstrip("/")
 
 
 def no_response(url: str, may_have_happened: bool, reason: str) -> NoResponseError:
-    outcome = "the write may have happened" if may_have_happened else "nothing was changed"
-    return NoResponseError(f"no answer from {url}, {outcome}: {reason}", may_have_happened)
+    outcome = "outcome unknown" if may_have_happened else "not applied"
+    return NoResponseError(f"no response from {url} ({outcome}): {reason}", may_have_happened)
 
 
 def _should_retry(error: QuorateError) -> bool:
-    """Whether another node, or the same one a little later, may carry out the request."""
+    """Whether a retry may succeed, on this node or another."""
     # A client that exceeds its rate limit has to slow down instead.
     return error.is_retryable and not (isinstance(error, ProblemError) and error.status == 429)
 
 
 def _raise_for_problem(response: httpx.Response, is_write: bool) -> httpx.Response:
-    """Returns the answer if the request was carried out. This includes a key without a value."""
+    """Raises an exception for an error response. A missing key is not an error."""
     if response.status_code <= 300:
         return response
-    # An answer without a problem document comes from a proxy, or from another server.
+    # A response without a problem document comes from a proxy, or from another server.
     title = f"{response.status_code} {response.reason_phrase}"
     document: dict[str, Any] = {"type": "", "title": title, "detail": response.text[:200]}
     document["status"] = response.status_code

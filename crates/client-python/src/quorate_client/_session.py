@@ -1,4 +1,4 @@
-"""Sessions: later requests see at least what earlier ones have read and written."""
+"""Session guarantees: read-your-writes and monotonic reads."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from collections.abc import Iterable
 
 
 class SessionTokens:
-    """The tokens of earlier answers for one key. The next request has to send all of them.
+    """The session tokens for one key. The next request must send all of them.
 
-    There are several if requests ran at the same time. Each step below is atomic, so threads can
-    share a session.
+    Concurrent requests produce several tokens. Each step is atomic, so sessions are thread-safe.
     """
 
     def __init__(self, tokens: Iterable[str] = ()) -> None:
@@ -21,8 +20,8 @@ class SessionTokens:
         return list(self._tokens)
 
     def store(self, sent: list[str], token: str | None) -> None:
-        """Stores the token of an answer. It replaces the tokens that the request sent."""
-        # A refusal has no token. The earlier ones stay valid.
+        """Replaces the tokens that a request sent with the token from its response."""
+        # A rejection has no token. The earlier ones stay valid.
         if token is None:
             return
         self._tokens[token] = None
@@ -32,13 +31,12 @@ class SessionTokens:
 
 
 class Session:
-    """What one user has seen.
+    """Read-your-writes and monotonic reads for one user, per key.
 
-    For each key, a read in a session returns everything that was read or written in it before, or
-    what has replaced it. A put without a context replaces what the session has seen. There are no
-    guarantees for listings, batches and watches.
+    A put without a context replaces the values that the session has observed. Listings, batches and
+    watches do not support sessions.
 
-    `str(session)` is its text. Another process continues the session with `Session(text)`.
+    `str(session)` serializes it, and `Session(text)` resumes it, for example in another process.
     """
 
     def __init__(self, text: str = "") -> None:
@@ -48,10 +46,10 @@ class Session:
                 for name, key, *tokens in json.loads(base64.urlsafe_b64decode(text)):
                     self._keys[name, key] = SessionTokens(tokens)
             except (TypeError, ValueError) as error:
-                raise ValueError(f"not a session, or not all of it: {error}") from error
+                raise ValueError(f"invalid or truncated session: {error}") from error
 
     def key(self, bucket: str, key: str) -> SessionTokens:
-        """What the session has seen of a key."""
+        """Returns the session tokens for a key."""
         return self._keys.setdefault((bucket, key), SessionTokens())
 
     def __str__(self) -> str:

@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class BlockingBody(httpx.AsyncByteStream):
-    """The body of a blocking answer, as `AsyncWatch` reads it."""
+    """Adapts a blocking response body for `AsyncWatch`."""
 
     def __init__(self, response: httpx.Response) -> None:
         self._chunks = cast(httpx.SyncByteStream, response.stream)
@@ -59,7 +59,7 @@ class BlockingBody(httpx.AsyncByteStream):
 
 
 class BlockingHttp:
-    """A blocking `httpx` client, as `Pool` and `Sender` use it."""
+    """Adapts a blocking `httpx` client for `Pool` and `Sender`."""
 
     def __init__(self, **options: Any) -> None:
         self._http = httpx.Client(**options)
@@ -78,11 +78,11 @@ class BlockingHttp:
 
 
 class BlockingTransport:
-    """Blocks the thread. So a coroutine over this transport runs to its end without a pause."""
+    """Blocks the calling thread, so coroutines complete without suspending."""
 
     def __init__(self, options: Mapping[str, Any], urls: Sequence[str]) -> None:
         self._new_http = functools.partial(BlockingHttp, **http_options(options, urls))
-        self._new_http()  # This raises an error at once if an option is wrong.
+        self._new_http()  # Fail early on invalid options.
         self._pool = self._new_pool()
 
     def _new_pool(self) -> Pool:
@@ -107,11 +107,11 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-    raise AssertionError("a coroutine of the blocking client has paused")
+    raise AssertionError("coroutine suspended on the blocking transport")
 
 
 def _renamed(method: T) -> T:
-    """A copy of the method with the name of the blocking class, for errors about arguments."""
+    """Copies a method under the blocking class's name, which argument errors show."""
     old: Any = method
     new = types.FunctionType(old.__code__, old.__globals__, old.__name__, old.__defaults__)
     functools.update_wrapper(new, old)
@@ -123,7 +123,7 @@ def _renamed(method: T) -> T:
 def blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """The blocking form of a method. Its object has the asynchronous one as `_inner`."""
+    """Wraps an async method of `self._inner` as a blocking one."""
     method = _renamed(method)
 
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -157,7 +157,7 @@ def blocking_iterator(
 
 
 class Client:
-    """A client of a cluster. Threads can share it.
+    """The blocking client. It is thread-safe.
 
     `with Client(...)` closes the connections at the end.
     """
@@ -169,26 +169,26 @@ class Client:
         timeout: Timeout | None = None,
         **http: Any,
     ) -> None:
-        """`urls` are those of some nodes. If one fails, the client uses the next.
+        """Creates a client that fails over between the nodes at `urls`.
 
-        Without URLs, it uses those in the `client.toml` that `QUORATE_CONFIG` names, or the
-        cluster that the same user runs with `quorate dev`.
+        Without URLs, it uses the `client.toml` in `QUORATE_CONFIG`, or the current user's `quorate
+        dev` cluster.
 
-        - `timeout` is how long a request may take, with its retries: a number of seconds, or a
-          `timedelta`. Default: 5 seconds.
-        - `verify` is an `ssl.SSLContext` for your own certificate authority.
+        `timeout` is the default request timeout including retries, in seconds or as a `timedelta`
+        (default: 5 seconds). `token` is a bearer token. Other arguments go to `httpx`, such as
+        `verify` with an `ssl.SSLContext` for a private CA.
         """
         nodes = resolve_urls(urls)
         self._inner = BaseClient(Sender(BlockingTransport(http, nodes), nodes, token, timeout))
 
     def bucket(self, name: str) -> Bucket:
-        """A bucket. This sends no request. A bucket that was never created has the defaults."""
+        """Returns a bucket handle without sending a request."""
         return Bucket(self._inner.bucket(name))
 
     def in_session(self, session: Session) -> Client:
-        """The same client, which makes its requests on keys in this session.
+        """Returns a client whose single-key requests use this session.
 
-        Its batches, listings and watches raise `ValueError`, because they have no sessions.
+        Batches, listings, watches and locks do not support sessions, and raise `ValueError`.
         """
         client = copy.copy(self)
         client._inner = self._inner.in_session(session)
@@ -206,7 +206,7 @@ class Client:
 
 
 class Bucket:
-    """A bucket. Get it from `Client.bucket`."""
+    """A bucket handle, returned by `Client.bucket`."""
 
     def __init__(self, inner: AsyncBucket) -> None:
         self._inner = inner
@@ -228,16 +228,19 @@ class Bucket:
     drop = blocking(AsyncBucket.drop)
 
     def ensure(self, **properties: Unpack[BucketProperties]) -> Bucket:
-        """Creates the bucket, or changes it, unless it has these properties. Returns the bucket."""
+        """Creates or updates the bucket to match these properties, and returns it.
+
+        Requires the `buckets` role only if a change is needed.
+        """
         run(self._inner.ensure(**properties))
         return self
 
     def watch(self, key: str) -> Watch[Entry]:
-        """Follows a key of any kind. See `AsyncBucket.watch`."""
+        """Watches a key of any kind. See `AsyncBucket.watch`."""
         return Watch(self._inner.watch(key))
 
     def watch_prefix(self, prefix: str = "") -> Watch[dict[str, Entry]]:
-        """Follows the keys that begin with `prefix`. See `AsyncBucket.watch_prefix`."""
+        """Watches the keys with `prefix`. See `AsyncBucket.watch_prefix`."""
         return Watch(self._inner.watch_prefix(prefix))
 
     def lock(
@@ -256,7 +259,7 @@ class Bucket:
         return Counter(self._inner.counter(key))
 
     def set(self, key: str) -> Set:
-        """A set of texts, in a bucket of kind `set`."""
+        """A set of strings, in a bucket of kind `set`."""
         return Set(self._inner.set(key))
 
     def map(self, key: str) -> Map:
@@ -265,7 +268,7 @@ class Bucket:
 
 
 class Watch(Iterator[T]):
-    """An iterator that waits for changes. It has a connection of its own until it is closed."""
+    """An iterator over changes. It holds a dedicated connection until closed."""
 
     def __init__(self, inner: AsyncWatch[T]) -> None:
         self._inner = inner
@@ -286,7 +289,7 @@ class Watch(Iterator[T]):
 
 
 class Lock:
-    """A lock whose lease a thread renews. See `AsyncLock`."""
+    """A lock whose lease is renewed by a background thread. See `AsyncLock`."""
 
     def __init__(self, inner: AsyncLock) -> None:
         self._inner = inner
@@ -297,11 +300,11 @@ class Lock:
 
     @property
     def fencing_token(self) -> int:
-        """Greater than the token of each earlier holder, and less than that of each later one."""
+        """A token that increases strictly with each acquisition."""
         return self._inner.fencing_token
 
     def is_held(self) -> bool:
-        """Whether the lease still lasts. A lost lease never comes back."""
+        """Whether the lease is still valid. A lost lease is never regained."""
         return self._inner.is_held()
 
     def __enter__(self) -> Lock:
@@ -313,7 +316,7 @@ class Lock:
 
 
 class CrdtHandle:
-    """A value that operations change."""
+    """A handle to a CRDT: a whole key or a map field."""
 
     def __init__(self, inner: AsyncCrdtHandle) -> None:
         self._inner = inner
@@ -322,7 +325,7 @@ class CrdtHandle:
 
 
 class Counter(CrdtHandle):
-    """A counter. If several clients add to it at the same time, every addition counts."""
+    """A counter CRDT. Concurrent increments are all counted."""
 
     get = blocking(AsyncCounter.get)
     add = blocking(AsyncCounter.add)
@@ -331,7 +334,7 @@ class Counter(CrdtHandle):
 
 
 class Set(CrdtHandle):
-    """A set of texts. If several clients change it at the same time, all changes take effect."""
+    """An add-wins set of strings."""
 
     get = blocking(AsyncSet.get)
     add = blocking(AsyncSet.add)
@@ -339,9 +342,10 @@ class Set(CrdtHandle):
 
 
 class Map(CrdtHandle):
-    """A map. Its fields are counters, sets, maps, registers and flags.
+    """A map CRDT whose fields are counters, sets, maps, registers and flags.
 
-    The name of a field ends with its kind. So `counter("visits")` is the field `visits_counter`.
+    Stored field names have a type suffix: `counter("visits")` is the field `visits_counter`. `get`,
+    `update` and `remove` use the stored names.
     """
 
     _inner: AsyncMap
@@ -351,35 +355,35 @@ class Map(CrdtHandle):
     remove = blocking(AsyncMap.remove)
 
     def counter(self, name: str) -> Counter:
-        """A field with a counter."""
+        """Returns a handle to a counter field."""
         return Counter(self._inner.counter(name))
 
     def set(self, name: str) -> Set:
-        """A field with a set."""
+        """Returns a handle to a set field."""
         return Set(self._inner.set(name))
 
     def map(self, name: str) -> Map:
-        """A field with a map."""
+        """Returns a handle to a nested map."""
         return Map(self._inner.map(name))
 
     def register(self, name: str) -> Register:
-        """A field with a text."""
+        """Returns a handle to a register field."""
         return Register(self._inner.register(name))
 
     def flag(self, name: str) -> Flag:
-        """A field that is set or not."""
+        """Returns a handle to a flag field."""
         return Flag(self._inner.flag(name))
 
 
 class Register(CrdtHandle):
-    """A text in a map. If several clients set it at the same time, the last one wins."""
+    """A last-writer-wins string in a map."""
 
     get = blocking(AsyncRegister.get)
     set = blocking(AsyncRegister.set)
 
 
 class Flag(CrdtHandle):
-    """A flag in a map. If one client sets it while another one clears it, it stays set."""
+    """An enable-wins boolean in a map."""
 
     get = blocking(AsyncFlag.get)
     set = blocking(AsyncFlag.set)

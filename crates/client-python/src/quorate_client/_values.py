@@ -1,4 +1,4 @@
-"""Values as they are sent and found."""
+"""Result types, and value encoding and decoding."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ class Value:
     data: bytes
     content_type: str
     meta: Mapping[str, str]
-    """The metadata with which it was stored. The names are in lower case."""
+    """User metadata, with lowercase names."""
     dot: str
     """The id of the write that stored it, for `if_match`."""
     expires: datetime | None
 
     def content(self) -> tuple[object, ...]:
-        """What makes it equal to another value. Each write has a dot of its own."""
+        """The fields that determine whether siblings conflict. Excludes the unique dot."""
         return self.data, self.content_type, tuple(sorted(self.meta.items()))
 
     def text(self) -> str:
-        """The value as text."""
+        """Decodes the value as UTF-8."""
         return self.data.decode()
 
     def json(self) -> Any:
-        """The value that this JSON document describes. Raises `ValueError` if it is none."""
+        """Decodes the value as JSON. Raises `ValueError` for invalid JSON."""
         return json.loads(self.data)
 
 
 @dataclass(frozen=True)
 class Entry:
-    """What a key holds: whole values, or a counter, set or map. False if it is absent."""
+    """A key with its siblings or its CRDT value. Falsy if the key does not exist."""
 
     key: str
     siblings: list[Value]
-    """One value, or several that were written without knowing of each other."""
+    """One value, or several after concurrent writes."""
     context: str | None
     """Covers exactly what was read. A put or delete with it replaces nothing else."""
     crdt: Any = None
@@ -61,9 +61,9 @@ class Entry:
         return bool(self.siblings) or self.crdt is not None
 
     def one(self) -> Value | None:
-        """The value, or `None` if the key is absent.
+        """Returns the only value, or `None` if the key does not exist or is a CRDT.
 
-        Raises `SiblingsError` if it has several values, unless they are equal.
+        Raises `SiblingsError` for conflicting siblings.
         """
         if len({value.content() for value in self.siblings}) > 1:
             raise SiblingsError(self)
@@ -106,10 +106,10 @@ class CrdtValue:
 
 @dataclass(frozen=True)
 class UpdateResult:
-    """The result of an operation on a set or map. False unless it has the new value."""
+    """The result of a set or map update. Falsy unless it includes the new value."""
 
     fencing_token: int | None
-    """In a linearizable bucket, a number that rises with each write of the key."""
+    """In a linearizable bucket, a token that increases with each write to the key."""
     value: Any = None
     """With `return_body`, this and the next two are as in `CrdtValue`."""
     context: str | None = None
@@ -120,21 +120,21 @@ class UpdateResult:
 
 
 class IncrementResult(int):
-    """The result of an addition to a counter: the new number."""
+    """The value of a counter after an increment."""
 
     fencing_token: int | None = None
-    """In a linearizable bucket, a number that rises with each write of the key."""
+    """In a linearizable bucket, a token that increases with each write to the key."""
 
 
 class PutResult(str):
     """The result of a put: a context that covers only this write."""
 
     fencing_token: int | None = None
-    """In a linearizable bucket, a number that rises with each write of the key."""
+    """In a linearizable bucket, a token that increases with each write to the key."""
 
 
 def parse_put(response: httpx.Response) -> PutResult:
-    """Reads the answer to a put."""
+    """Parses a put response."""
     result = PutResult(response.headers["quorate-context"])
     result.fencing_token = fencing_token(response)
     return result
@@ -153,8 +153,8 @@ def encode(value: str | bytes) -> tuple[bytes, str]:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), "application/octet-stream"
     raise TypeError(
-        f"a value is text or bytes, not {type(value).__name__}: store it with put_json, or in a "
-        "batch as 'json' instead of 'value'"
+        f"value must be str or bytes, not {type(value).__name__}; "
+        "use put_json, or the 'json' field in a batch"
     )
 
 
@@ -165,13 +165,12 @@ def encode_json(value: Any) -> tuple[bytes, str]:
 
 
 def decode_json(key: str, value: Value) -> Any:
-    """The value of this key, read as JSON."""
+    """Decodes a value as JSON, and names the key on failure."""
     try:
         return value.json()
     except ValueError as error:
         raise ValueError(
-            f"the value of '{key}' is not JSON ({error}): read it with get, and store JSON with "
-            "put_json"
+            f"invalid JSON in key '{key}': {error}; use get to read the raw bytes"
         ) from error
 
 
@@ -181,7 +180,7 @@ def encode_meta(meta: Mapping[str, str]) -> dict[str, bytes]:
 
 
 def parse_get(key: str, response: httpx.Response) -> Entry:
-    """Reads the answer to a get."""
+    """Parses a get response."""
     if response.status_code == 404:
         return Entry(key, [], response.headers["quorate-context"])
     if response.status_code == 300:
@@ -195,7 +194,7 @@ def parse_get(key: str, response: httpx.Response) -> Entry:
             for name, text in headers.items()
             if name.startswith(META_PREFIX)
         },
-        # The tag of a compressed answer ends with ';z'.
+        # The ETag of a compressed response ends with ';z'.
         dot=headers["etag"].strip('"').removesuffix(";z"),
         expires=_time(headers.get("quorate-expires")),
     )
@@ -208,7 +207,7 @@ def absent(key: str) -> Entry:
 
 
 def decode_entry(key: str, document: Mapping[str, Any]) -> Entry:
-    """Reads what a document says about a key, such as the result of an operation in a batch."""
+    """Decodes an entry from a batch result, a range item or a watch event."""
     values = [
         Value(
             data=_data(sibling),
@@ -230,7 +229,7 @@ def _data(sibling: Mapping[str, Any]) -> bytes:
 
 
 def parse_crdt(response: httpx.Response) -> CrdtValue | None:
-    """Reads a counter, set or map, if the answer has one."""
+    """Parses the CRDT value in a response, if there is one."""
     # A problem document says that the key is absent. It has no value.
     document = response.json() if response.content else {}
     if "value" not in document:
@@ -239,7 +238,7 @@ def parse_crdt(response: httpx.Response) -> CrdtValue | None:
 
 
 def parse_update(response: httpx.Response) -> UpdateResult:
-    """Reads the answer to an operation on a counter, set or map."""
+    """Parses the response to a CRDT update."""
     token, new = fencing_token(response), parse_crdt(response)
     return UpdateResult(token, new.value, new.context, new.expires) if new else UpdateResult(token)
 

@@ -1,4 +1,4 @@
-"""Watches. Each one reads server-sent events from one node after the other."""
+"""Watches over server-sent events, with failover between nodes."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ Changes = dict[str, Entry]
 
 
 class AsyncWatch(Generic[T]):
-    """An iterator that waits for changes. It has a connection of its own until it is closed.
+    """An iterator over changes. It holds a dedicated connection until closed.
 
-    A task may be cancelled while it waits. No change is lost, because the next call reconnects.
+    It is cancellation-safe: the next call reconnects, and no change is lost.
     """
 
     def __init__(self, sender: Sender, request: Request, select: Callable[[Changes], T]) -> None:
         self._sender, self._request, self._select = sender, request, select
-        # The keys that have a value, as the caller knows them.
+        # The existing keys, as last reported to the caller.
         self._entries: Changes = {}
         self._last_id = ""
         self._failures = 0
@@ -53,9 +53,7 @@ class AsyncWatch(Generic[T]):
                 is_late = not self._has_started and time.monotonic() > deadline
                 if isinstance(error, (httpx.TransportError, StopAsyncIteration)):
                     if is_late:
-                        raise NoResponseError(
-                            f"the watch cannot begin: {error!r}", False
-                        ) from error
+                        raise NoResponseError(f"failed to start watch: {error!r}", False) from error
                 elif is_late or not (isinstance(error, QuorateError) and error.is_retryable):
                     raise
             self._failures += 1
@@ -83,7 +81,7 @@ class AsyncWatch(Generic[T]):
         raise StopAsyncIteration
 
     async def close(self) -> None:
-        """Ends the watch. A loop that waits for it in another thread or task ends, too."""
+        """Closes the watch, and stops any iteration in another thread or task."""
         self._is_closed = True
         await self._connection.aclose()
 
@@ -95,7 +93,7 @@ class AsyncWatch(Generic[T]):
 
 
 async def _updates(response: httpx.Response, keys: Changes) -> AsyncIterator[tuple[Changes, str]]:
-    """Yields `keys` with all present values, and then each change, with the id of the event."""
+    """Yields `keys` with the initial snapshot, and then each change, with the event ID."""
     is_ready, rest = False, bytearray()
     # `aiter_lines` would also split at characters that a value may contain, such as U+2028.
     async for chunk in response.aiter_bytes():
