@@ -40,7 +40,7 @@ fn crdts_are_changed_and_shown() {
     let take = ["counter", "add", "counter", "k", "-8", "--min", "0"];
     let _ = cli(&take).expect(0);
     let refused = cli(&take).expect(4);
-    assert!(refused.stderr.contains("is at 0"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("value is 0"), "{}", refused.stderr);
 
     let _ = cli(&["set", "add", "set", "k", "b", "a"]).expect(0);
     let seen = cli(&["set", "get", "set", "k", "-o", "json"])

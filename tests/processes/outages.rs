@@ -69,7 +69,7 @@ fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
         let error = run(&cluster, 1, command);
         println!("{error}");
         assert_says(&error, &format!("`quorate {helps}`"));
-        assert!(!error.contains("try again"), "{error}");
+        assert!(!error.contains("retry later"), "{error}");
     }
     assert_says(&run(&cluster, 0, helps), "--accept-loss");
 }
@@ -89,7 +89,7 @@ fn a_restarted_lone_survivor_exports_with_r_1_and_other_exports_say_why_they_wai
     let says_why = || {
         export
             .log()
-            .contains("retrying: node-1 refused: 2 replicas")
+            .contains("retrying: quorum unavailable: 2 replicas")
     };
     assert!(wait_until(BOUND, says_why), "{}", export.log());
     cluster.start_node(2);

@@ -22,7 +22,7 @@ fn a_set_at_a_replica_that_hangs_has_an_unknown_outcome() {
     cluster.node(3).signal(Signal::STOP);
     let (old, new) = (for_all_keys("SET", "old"), for_all_keys("SET", "new"));
     cluster.node(3).signal(Signal::CONT);
-    let is_unknown = |reply: &String| reply.starts_with("-ERR the outcome is unknown");
+    let is_unknown = |reply: &String| reply.starts_with("-ERR outcome unknown");
     assert!(old.iter().any(is_unknown), "{old:?}");
     assert_eq!(new, ["+OK"; 30]);
 

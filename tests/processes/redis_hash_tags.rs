@@ -253,7 +253,7 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
     );
     let refused = client.exchange(all.as_bytes(), 15).pop().unwrap();
     assert!(
-        refused.starts_with("*13 -ERR the keys are too large"),
+        refused.starts_with("*13 -ERR transaction not applied"),
         "{refused}"
     );
     assert_eq!(client.ask(&with_keys("DEL")), ":2500");

@@ -233,7 +233,7 @@ fn reads_work_beside_writes_that_a_full_disk_refuses() {
     cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let replies = RedisClient::connect(&addresses[0]).exchange(b"GET k\r\nSET k 1\r\nTTL k\r\n", 3);
     assert!(
-        replies[1].starts_with("-OOM the disk is nearly full"),
+        replies[1].starts_with("-OOM disk nearly full"),
         "{replies:?}"
     );
     assert_eq!([&replies[0], &replies[2]], ["$-1", ":-2"]);

@@ -204,7 +204,7 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
         "{one:?}"
     );
     let none = cluster.cli(&["repair", "--partition", "65000"]).expect(1);
-    assert!(none.stderr.contains("no partition 65000"), "{none:?}");
+    assert!(none.stderr.contains("invalid partition 65000"), "{none:?}");
     let url = format!("http://{}/v1/cluster/repair", cluster.address(1));
     let mut reply = http()
         .post(format!("{url}?partition=3"))
@@ -224,5 +224,5 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     // While a node is down, its replicas cannot be repaired, and the command reports that.
     cluster.stop_node(3, CLOSE_MAX);
     let away = cluster.cli(&["repair", "--partition", "0"]).expect(1);
-    assert!(away.text().contains("! node-3 has a replica"), "{away:?}");
+    assert!(away.text().contains("! replica node-3 of"), "{away:?}");
 }

@@ -205,7 +205,7 @@ fn a_bucket_is_listed_while_a_node_is_down() {
         .cli(&["list", "b", "--r", "3", "--timeout", "300ms"])
         .expect(1);
     assert!(
-        refused.stderr.contains("3 replicas are needed"),
+        refused.stderr.contains("3 replicas required"),
         "{refused:?}"
     );
     let _ = cluster.cli(&["list", "b", "--limit", "0"]).expect(2);

@@ -315,7 +315,7 @@ def test_a_planned_restart_loses_nothing(nodes, connect, name, node):
     except (AssertionError, ConnectionError) as error:
         # A process that a busy machine stalls for a second loses its connections. Clients are told
         # so. A message that is lost in silence must fail the test at once.
-        if isinstance(error, AssertionError) and "outcome is unknown" not in str(error):
+        if isinstance(error, AssertionError) and "outcome unknown" not in str(error):
             raise
         nodes.start_all()
         restart_under_messages(nodes, connect, f"{name}-again", node)

@@ -132,7 +132,7 @@ fn protocol() {
         "consensus",
         "coverage explanation openapi options quorum_timeout",
         "bucket write",
-        "listing maintenance retry",
+        "error_details listing maintenance retry",
         "answer request",
         "bounded",
         "message",
@@ -226,7 +226,7 @@ fn gateway() {
     ];
     assert_layers("gateway", &["shared"], shared);
     let http = &[
-        "http2 slices tags",
+        "hints http2 slices tags",
         "problem",
         "request",
         "response",

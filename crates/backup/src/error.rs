@@ -41,7 +41,7 @@ pub enum Error {
         after: Duration,
     },
     /// The cluster has failed, also after several attempts.
-    #[error("{doing}: {source}")]
+    #[error("{doing}: {}", .source.message(None))]
     Cluster {
         /// What was done.
         doing: String,

@@ -346,6 +346,7 @@ async fn write(
             if content.siblings() != siblings {
                 continue;
             }
+            let error = error.message(None);
             return Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {error}")));
         }
         let what = format!("cannot write '{key}' of '{bucket}'");

@@ -88,6 +88,6 @@ fn log_retry(error: &Error) {
     let mut logged_at = LOGGED_AT.lock().unwrap_or_else(PoisonError::into_inner);
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         *logged_at = Some(Instant::now());
-        tracing::warn!("request failed, retrying: {error}");
+        tracing::warn!("request failed, retrying: {}", error.message(None));
     }
 }

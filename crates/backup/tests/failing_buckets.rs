@@ -12,7 +12,7 @@ use quorate_backup::{
 };
 use quorate_client::Client;
 use quorate_client::internal::{self, InProcess};
-use quorate_protocol::{Answer, CLUSTER_BUCKET, Header, Refusal, Request};
+use quorate_protocol::{Answer, CLUSTER_BUCKET, Header, MissingResource, Refusal, Request};
 use quorate_ring::{Layout, NodeId};
 use quorate_testing::Cluster;
 use tokio::sync::oneshot;
@@ -420,9 +420,9 @@ async fn a_restore_creates_a_dropped_bucket_but_fails_one_that_is_dropped_meanwh
     create_with(&new, "implicit", &[("kind", "lww")]).await;
     new.bucket("implicit").drop().await.unwrap();
     let strict = proxy(&new, |request| match request {
-        Request::Write(write) if write.keys[0].bucket == "dropped" => {
-            Some(Refusal::NotFound("dropped".to_owned()))
-        }
+        Request::Write(write) if write.keys[0].bucket == "dropped" => Some(Refusal::NotFound(
+            MissingResource::Other("dropped".to_owned()),
+        )),
         _ => None,
     });
     let restored = to.restore(&strict, &backup).await;

@@ -64,20 +64,19 @@ pub struct ContextKey {
 pub enum ContextError {
     /// The bytes are not a context.
     #[error(
-        "the context is malformed or truncated: send the Quorate-Context of an earlier answer \
-         unchanged, or send no context"
+        "invalid context: malformed or truncated; pass the context of a previous response unchanged"
     )]
     Malformed,
     /// The context was sealed with a secret that this cluster does not have.
     #[error(
-        "the context comes from another cluster: read the key here and use the context of that \
-         answer"
+        "invalid context: issued by another cluster; read the key again and use the returned \
+         context"
     )]
     Foreign,
     /// The context was altered, or was given out for another key.
     #[error(
-        "the context was altered, or belongs to another key: read this key and use the context of \
-         that answer"
+        "invalid context: altered or issued for another key; read the key again and use the \
+         returned context"
     )]
     Forged,
 }

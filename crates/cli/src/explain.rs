@@ -6,6 +6,7 @@ use quorate_ring::DEFAULT_SET_NAME;
 use serde_json::{Value as Json, json};
 
 use crate::failure::Failure;
+use crate::hints::error_message;
 use crate::output::{self, Format};
 
 /// Returns the result of a request, and its explanation for the JSON document of the result. In
@@ -32,7 +33,7 @@ pub(crate) fn report<T>(
             output::json(&json!({
                 "bucket": bucket,
                 "key": key,
-                "error": error.to_string(),
+                "error": error_message(&error),
                 "explain": explanation,
             }))?;
             Err(Failure::of_request(&error))

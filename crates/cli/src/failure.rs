@@ -4,12 +4,9 @@ use std::fmt;
 use std::process::ExitCode;
 
 use quorate_client::{Error, Refusal};
-use quorate_protocol::Refusal as Reason;
 
+use crate::hints::error_message;
 use crate::output::remark;
-
-/// The hint for a request that has missed its quorum.
-pub(crate) const STATUS_HINT: &str = "Run `quorate status` to see which replicas are unavailable.";
 
 /// Why a command did not succeed.
 #[derive(Debug)]
@@ -58,9 +55,8 @@ impl Failure {
     /// The failure of a request to the cluster.
     pub(crate) fn of_request(error: &Error) -> Failure {
         match error.refusal() {
-            Some(Refusal::ConditionFailed) => Failure::Condition(error.to_string()),
-            _ if lacks_quorum(error) => Failure::Failed(format!("{error}\n{STATUS_HINT}")),
-            _ => Failure::new(error),
+            Some(Refusal::ConditionFailed) => Failure::Condition(error_message(error)),
+            _ => Failure::Failed(error_message(error)),
         }
     }
 
@@ -93,15 +89,4 @@ impl Failure {
             Failure::Reported | Failure::Exit(_) => {}
         }
     }
-}
-
-fn lacks_quorum(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::QuorumTimeout { .. }
-            | Error::Refused {
-                refusal: Reason::Unavailable { .. } | Reason::Recovering(_),
-                ..
-            }
-    )
 }

@@ -10,6 +10,7 @@ mod content_type;
 mod explain;
 mod failure;
 mod feed;
+mod hints;
 mod lines;
 mod logging;
 mod ndjson;

@@ -619,11 +619,11 @@ mod tests {
         }
         for (rest, words) in [
             (r#""type":"counter""#, "no \"value\""),
-            (r#""type":"counter","value":"x""#, "whole number"),
+            (r#""type":"counter","value":"x""#, "integer"),
             (r#""type":"counter","value":1.5"#, "64 bits"),
             (r#""type":"set","value":[]"#, "at least one"),
             (r#""type":"set","value":[1]"#, "strings"),
-            (r#""type":"map","value":{"n":1}"#, "does not say its kind"),
+            (r#""type":"map","value":{"n":1}"#, "invalid field name"),
             (r#""type":"map","value":{"n_set":{}}"#, "value.n_set"),
             (
                 r#""type":"flag","value":true"#,

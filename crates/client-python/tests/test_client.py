@@ -313,10 +313,10 @@ def test_an_addition_with_an_op_id_counts_once(client: Client, key: str) -> None
 def test_a_counter_keeps_its_bounds(client: Client, key: str) -> None:
     stock = client.bucket(f"{BUCKET}-counters").ensure(kind="counter").counter(key)
     assert stock.incr(max=1) == 1
-    with pytest.raises(ConditionError, match="is at 1, and would be more than 1"):
+    with pytest.raises(ConditionError, match="value is 1, result would be more than 1"):
         stock.incr(max=1)
     assert stock.decr(min=0) == 0
-    with pytest.raises(ConditionError, match="is at 0"):
+    with pytest.raises(ConditionError, match="value is 0"):
         stock.add(-1, min=0)
     assert stock.get() == 0
 
@@ -418,7 +418,7 @@ def test_an_atomic_batch_can_write_to_several_buckets(client: Client, key: str) 
     client.batch(order, atomic=True)
     assert stock.counter(f"{key}/tea").get() == 0
     order[0]["key"] = f"{key}/2"
-    with pytest.raises(ConditionError, match="is at 0"):
+    with pytest.raises(ConditionError, match="value is 0"):
         client.batch(order, atomic=True)
     assert list(orders.keys(f"{key}/")) == [f"{key}/1"]
 
@@ -430,7 +430,7 @@ def test_an_atomic_batch_fails_like_a_single_write(client: Client, key: str) -> 
         {"op": "change", "bucket": stock.name, "key": f"{key}/{item}", "increment": -1, "min": 0}
         for item in ("tea", "milk")
     ]
-    with pytest.raises(ConditionError, match="is at 0"):
+    with pytest.raises(ConditionError, match="value is 0"):
         client.batch(take, atomic=True)
     assert stock.counter(f"{key}/tea").get() == 1
 

@@ -75,7 +75,7 @@ pub(crate) async fn find_node(
             Ok(None) if waiting.len() == 0 => return Err(Error::unreachable(tried)),
             Ok(None) => {}
             Err(_) if Instant::now() >= deadline => {
-                tried.push(Unsent::retryable("the others did not answer in time"));
+                tried.push(Unsent::retryable("remaining endpoints timed out"));
                 return Err(Error::unreachable(tried));
             }
             Err(_) => {}

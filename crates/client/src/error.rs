@@ -1,46 +1,45 @@
-//! The errors of a client: whether to try again, and whether the request may have happened.
+//! Client errors, classified by retryability and by whether the outcome is known.
 
 use std::convert::Infallible;
 use std::fmt;
 use std::time::Duration;
 
-use quorate_protocol::QuorumTimeout;
+use quorate_protocol::{QuorumTimeout, outcome_text, with_hint};
 
 use crate::config::ConfigError;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, hint};
 use crate::unsent::Unsent;
 use crate::value::Found;
 
 /// Why a request, or connecting to a cluster, failed.
 ///
-/// [`is_retryable`](Error::is_retryable) says whether the same request may succeed a little later.
-/// [`may_have_happened`](Error::may_have_happened) says whether a write may have changed something
-/// despite the error. If it did not, it will not do so later either.
+/// [`is_retryable`](Error::is_retryable) indicates whether a retry may succeed.
+/// [`may_have_happened`](Error::may_have_happened) indicates that a write's outcome is unknown.
+/// Otherwise the request was not applied and never will be.
 ///
 /// | error | retryable | may have happened | what to do |
 /// |---|---|---|---|
-/// | `Config`, `Credentials`, `Socket` | no | no | Correct what the text names |
-/// | `Unreachable` | if a node may come back | no | Try again, or correct what the text names |
-/// | `Refused`: `Unavailable`, `SessionNotSatisfied` | yes | no | Try again |
+/// | `Config`, `Credentials`, `Socket` | no | no | Fix the configuration |
+/// | `Unreachable` | if a node may come back | no | Retry, or fix the reported cause |
+/// | `Refused`: `Unavailable`, `SessionNotSatisfied` | yes | no | Retry |
 /// | `Refused`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
 /// | `Refused`: `TooManySiblings` | no | no | Merge the siblings, for example with `update_json` |
-/// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Correct the program, or its
-/// certificate's roles |
+/// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Fix the request or the client's roles |
 /// | `Refused`: `DiskFull` | no | no | Free disk space, or add nodes |
 /// | `Refused`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
 /// | `Lost`, `TimedOut` | yes | if it is a write | See below |
-/// | `Contended` | yes | no | Try again, or use a counter, set or map |
-/// | `Locked` | yes | no | Try again, or wait longer |
-/// | `LockLost` | no | no | Check the work: it may have had no lock |
+/// | `Contended` | yes | no | Retry, or use a counter, set or map |
+/// | `Locked` | yes | no | Retry, or wait longer |
+/// | `LockLost` | no | no | Verify the work, which may have run unprotected |
 /// | `Siblings` | no | no | Merge them with `resolve` or `update_json` |
-/// | `InvalidRequest`, `Unreadable` | no | no | Correct the program |
+/// | `InvalidRequest`, `Unreadable` | no | no | Fix the application |
 /// | `Unexpected` | no | if it is a write | Use compatible releases of client and nodes |
 ///
 /// [`refusal`](Error::refusal) returns the reason for `Refused`.
 ///
-/// A write that may have happened can take effect at any later time, also after later writes. The
-/// client itself repeats only increments, which count once. A put with a context is safe to repeat
+/// A write with an unknown outcome can take effect at any time, even after later writes. The
+/// client retries only increments, which are deduplicated. A put with a context is safe to retry
 /// in a bucket of kind register, because its duplicate can only add a sibling.
 ///
 /// ```no_run
@@ -63,51 +62,50 @@ pub enum Error {
     #[error("{reason}")]
     #[non_exhaustive]
     Credentials {
-        /// What is wrong, and how to correct it.
+        /// The cause, with a hint.
         reason: String,
     },
     /// No socket could be opened.
     #[error("{reason}")]
     #[non_exhaustive]
     Socket {
-        /// What is wrong, and how to correct it.
+        /// The cause, with a hint.
         reason: String,
     },
-    /// No node could be reached; nothing was sent.
-    #[error("no node could be reached, nothing was sent: {}", tried.join("; "))]
+    /// No node accepted a connection. The request was not sent.
+    #[error("{}", unreachable_text(tried, revocation.as_deref()))]
     #[non_exhaustive]
     Unreachable {
-        /// Each node or address, and what happened there.
+        /// The connection error per node or address.
         tried: Vec<String>,
-        /// Whether one of them may be reached a little later. `false` if somebody has to correct
-        /// something first, such as a certificate, an address or a release.
+        /// `false` if all failures are permanent, such as a bad certificate, address or version.
         is_retryable: bool,
+        /// A node's message, if it rejected the client certificate as revoked.
+        #[doc(hidden)]
+        revocation: Option<String>,
     },
-    /// A node refused; nothing was changed.
-    #[error("{node} refused: {refusal}")]
+    /// A node rejected the request. It was not applied.
+    #[error("{}", with_hint(rejection_text(node, refusal), hint(refusal)))]
     #[non_exhaustive]
     Refused {
-        /// The node that refused, by name.
+        /// The node name.
         node: String,
         /// Its reason, with details.
         #[doc(hidden)]
         refusal: quorate_protocol::Refusal,
     },
-    /// Too few replicas answered.
-    #[error("{timeout}")]
+    /// Too few replicas responded to reach the quorum.
+    #[error("{}", with_hint(timeout, timeout.default_hint()))]
     #[non_exhaustive]
     QuorumTimeout {
-        /// The coordinator, by name.
+        /// The coordinator's name.
         node: String,
         /// How many replicas answered, and whether the write may have happened.
         #[doc(hidden)]
         timeout: QuorumTimeout,
     },
     /// The connection broke after the request was sent.
-    #[error(
-        "the connection to {node} broke before it answered ({reason}); {}",
-        outcome(*write)
-    )]
+    #[error("connection to {node} lost ({reason}); {}", outcome_text(*write))]
     #[non_exhaustive]
     Lost {
         /// The node, by name.
@@ -117,8 +115,8 @@ pub enum Error {
         /// Whether the request was a write.
         write: bool,
     },
-    /// No answer came in time.
-    #[error("no answer within {}; {}", shown(*after), outcome(*write))]
+    /// The request timed out.
+    #[error("request timed out after {}; {}", shown(*after), outcome_text(*write))]
     #[non_exhaustive]
     TimedOut {
         /// How long the client waited.
@@ -126,8 +124,8 @@ pub enum Error {
         /// Whether a write had been sent.
         write: bool,
     },
-    /// An argument of the request is invalid; nothing was sent.
-    #[error("the request is invalid and was not sent: {reason}")]
+    /// An argument is invalid. The request was not sent.
+    #[error("invalid request: {reason}")]
     #[non_exhaustive]
     InvalidRequest {
         /// What is wrong.
@@ -151,31 +149,31 @@ pub enum Error {
         /// Why it cannot be read.
         reason: String,
     },
-    /// Other writes to the key came first each time; nothing was changed.
-    #[error("the update of '{key}' was not stored, because other writes always came first")]
+    /// Every attempt conflicted with a concurrent write. The update was not applied.
+    #[error("too much contention on '{key}'; the update was not applied; retry later")]
     #[non_exhaustive]
     Contended {
         /// The key.
         key: String,
     },
     /// Another client held the lock until the timeout.
-    #[error("the lock '{key}' is held by {holder}")]
+    #[error("lock '{key}' is held by {holder}")]
     #[non_exhaustive]
     Locked {
-        /// The key of the lock.
+        /// The lock key.
         key: String,
         /// The holder's name, by default its host name and process id.
         holder: String,
     },
     /// The key of a lock was taken over, deleted or overwritten, or its bucket was dropped.
-    #[error("the lock '{key}' was lost: it was taken over or deleted")]
+    #[error("lock '{key}' was lost: taken over or deleted")]
     #[non_exhaustive]
     LockLost {
-        /// The key of the lock.
+        /// The lock key.
         key: String,
     },
     /// A node sent an answer that does not fit the request.
-    #[error("{node} answered {what}: are client and nodes built from compatible releases?")]
+    #[error("unexpected response: {node} responded {what}; check client and server versions")]
     #[non_exhaustive]
     Unexpected {
         /// The node, by name.
@@ -206,12 +204,12 @@ impl Error {
         Error::Unreachable {
             // With no node to try, a newer layout may contain one.
             is_retryable: tried.is_empty() || tried.iter().any(|why| why.is_retryable),
+            revocation: tried.iter().find_map(|why| why.revocation.clone()),
             tried: tried.into_iter().map(|why| why.reason).collect(),
         }
     }
 
-    /// Whether the request may have been carried out despite the error. If not, it has changed
-    /// nothing and will change nothing.
+    /// Whether the outcome is unknown. If `false`, the request was not applied and never will be.
     #[must_use]
     pub fn may_have_happened(&self) -> bool {
         match self {
@@ -233,8 +231,7 @@ impl Error {
         }
     }
 
-    /// Whether the same request may succeed a little later without anybody changing anything,
-    /// because nodes were unreachable or overloaded.
+    /// Whether the error is transient, for example because nodes are unreachable or overloaded.
     ///
     /// If a request [may have happened](Error::may_have_happened), repeating it may apply it twice.
     #[must_use]
@@ -258,6 +255,23 @@ impl Error {
         }
     }
 
+    /// The message for interfaces other than the Rust API. For errors reported by a node, it ends
+    /// with `hint`, or else with the protocol's default hint.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn message(&self, hint: Option<&str>) -> String {
+        match self {
+            Error::Refused { node, refusal } => with_hint(
+                rejection_text(node, refusal),
+                hint.or(refusal.default_hint()),
+            ),
+            Error::QuorumTimeout { timeout, .. } => {
+                with_hint(timeout, hint.or(timeout.default_hint()))
+            }
+            other => other.to_string(),
+        }
+    }
+
     /// Why a node refused the request. `None` if the error is not [`Error::Refused`].
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
@@ -268,11 +282,21 @@ impl Error {
     }
 }
 
-fn outcome(write: bool) -> &'static str {
-    if write {
-        "the outcome is unknown: the write may or may not have happened"
+fn unreachable_text(tried: &[String], revocation: Option<&str>) -> String {
+    match revocation {
+        // Every node reports the same revocation, and other failures no longer matter.
+        Some(message) => message.to_owned(),
+        None if tried.is_empty() => "no node reachable (request not sent)".to_owned(),
+        None => format!("no node reachable (request not sent): {}", tried.join("; ")),
+    }
+}
+
+/// The condition and facts of a rejection. Names the node if another one might respond differently.
+fn rejection_text(node: &str, refusal: &quorate_protocol::Refusal) -> String {
+    if refusal.may_succeed_elsewhere() {
+        format!("{refusal} (reported by {node})")
     } else {
-        "nothing was changed"
+        refusal.to_string()
     }
 }
 
@@ -288,7 +312,11 @@ fn shown(after: Duration) -> String {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use quorate_protocol::{BucketEntry, Properties, Refusal};
+    use quorate_protocol::{
+        BucketEntry, BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource,
+        Properties, Refusal,
+    };
+    use quorate_transport::DialError;
 
     use super::*;
 
@@ -339,7 +367,7 @@ mod tests {
             Refusal::NotAllowed(why()),
             Refusal::ConditionFailed(why()),
             Refusal::Conflict(why()),
-            Refusal::NotFound(why()),
+            Refusal::NotFound(MissingResource::Other(why())),
             Refusal::BucketChanged(Box::new(BucketEntry {
                 name: "b".into(),
                 generation: 1,
@@ -354,6 +382,8 @@ mod tests {
             Refusal::ReadFailed(why()),
             Refusal::ClockOff(why()),
             Refusal::NoReplicas(why()),
+            Refusal::blocked(ChangeBlocker::StaleLayout, why()),
+            Refusal::NodeRemoved,
         ]
     }
 
@@ -442,13 +472,40 @@ mod tests {
     }
 
     #[test]
+    fn a_revoked_certificate_is_reported_once() {
+        let revoked = |port| {
+            Unsent::from(DialError::Revoked {
+                address: std::net::SocketAddr::from(([127, 0, 0, 1], port)),
+                reason: "certificate revoked".to_owned(),
+            })
+        };
+        let error = Error::unreachable(vec![revoked(1).at("node-1"), revoked(2)]);
+        assert_eq!(error.to_string(), "certificate revoked");
+        assert!(!error.is_retryable());
+    }
+
+    #[test]
+    fn only_display_has_a_rust_hint() {
+        let error = Error::Refused {
+            node: "node-1".to_owned(),
+            refusal: Refusal::BucketMismatch(Box::new(BucketMismatch {
+                bucket: "hits".to_owned(),
+                actual: None,
+                required: BucketRequirement::Kind(BucketKind::Counter),
+            })),
+        };
+        assert!(error.to_string().contains("Kind::Counter"), "{error}");
+        assert!(!error.message(None).contains('`'));
+    }
+
+    #[test]
     fn the_table_in_the_documentation_is_true_for_every_error() {
         let mut outcomes: BTreeMap<String, [BTreeSet<bool>; 2]> = BTreeMap::new();
         for error in errors() {
             let [retryable, happened] = outcomes.entry(name(&error)).or_default();
             retryable.insert(error.is_retryable());
             happened.insert(error.may_have_happened());
-            let is_promising = error.to_string().contains("try again shortly");
+            let is_promising = error.to_string().contains("; retry");
             assert!(error.is_retryable() || !is_promising, "{error}");
         }
         let shown = |outcomes: &BTreeSet<bool>, cell: &str| match cell {

@@ -248,7 +248,7 @@ impl NodeConnection {
                 let id = connected.next_id.fetch_add(1, Ordering::Relaxed);
                 match &mut *connected.waiting.lock().expect("no panic under this lock") {
                     Some(_) if connected.is_stopping.load(Ordering::Relaxed) => {
-                        return Err(Unsent::retryable("the node is about to stop"));
+                        return Err(Unsent::retryable("node is shutting down"));
                     }
                     Some(waiting) => waiting.insert(id, reply_to),
                     None => return Err(SendError::Closed.into()),
@@ -260,7 +260,7 @@ impl NodeConnection {
                 let frame = Message::Request(RequestId(id), header, request).encode();
                 if let Err(why) = Message::check_request(&frame) {
                     // A node would close the connection.
-                    let refusal = Refusal::Impossible(format!("{why}: divide it"));
+                    let refusal = Refusal::Impossible(format!("{why}; split the request"));
                     connected.answer(id, Answer::Refused(refusal));
                     return Ok(sent);
                 }
@@ -474,7 +474,7 @@ impl Link {
                 let open = || NodeConnection::in_process(cluster.clone(), node);
                 return is_running
                     .then(open)
-                    .ok_or_else(|| Unsent::retryable("the node is stopped"));
+                    .ok_or_else(|| Unsent::retryable("node is stopped"));
             }
         };
         let layout = Arc::clone(&self.layout.lock().expect("no panic under this lock"));

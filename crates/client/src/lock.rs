@@ -248,6 +248,7 @@ impl Lock {
         self.task.await.unwrap_or_else(|ended| {
             Err(Error::Unreachable {
                 tried: vec![ended.to_string()],
+                revocation: None,
                 is_retryable: false,
             })
         })
@@ -337,7 +338,11 @@ impl Claim {
         match self.send(operation).await {
             // The key was overwritten, or the bucket was dropped.
             Err(Error::Refused {
-                refusal: Refusal::Conflict(_) | Refusal::NotFound(_) | Refusal::Impossible(_),
+                refusal:
+                    Refusal::Conflict(_)
+                    | Refusal::NotFound(_)
+                    | Refusal::Impossible(_)
+                    | Refusal::BucketMismatch(_),
                 ..
             }) => Ok(false),
             outcome => Ok(outcome? == LockOutcome::Done),

@@ -1,34 +1,36 @@
-//! Why nodes refuse requests.
+//! Rejection reasons and their hints.
 
-use quorate_protocol::Refusal as Reason;
+use quorate_protocol::{
+    BucketKind, BucketMismatch, BucketRequirement, MissingResource, Refusal as Reason,
+};
 
-/// Why a node refused a request. Nothing was changed. The text of the [`Error`](crate::Error) has
-/// the details.
+/// The reason a node rejected a request. The request was not applied. The
+/// [`Error`](crate::Error) message has the details.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The condition of the request does not hold.
+    /// The write condition failed.
     ConditionFailed,
-    /// The request contradicts the current state, for example the kind of an existing bucket.
+    /// The request conflicts with the current state, such as an existing bucket's kind.
     Conflict,
-    /// The target of the request does not exist.
+    /// The requested resource does not exist.
     NotFound,
-    /// The key would have more siblings than allowed, or they would be too large together.
+    /// The write would exceed the sibling count or size limit.
     TooManySiblings,
     /// The value or its metadata is too large.
     TooLarge,
-    /// The certificate of the client has no role that allows the request.
+    /// The client certificate lacks the required role.
     NotAllowed,
     /// The request can never succeed, for example because `w` is greater than the number of
     /// replicas.
     Invalid,
     /// The disks are nearly full.
     DiskFull,
-    /// No reachable node has everything that the [session](crate::Session) has seen.
+    /// No reachable replica has caught up with the [session](crate::Session).
     SessionNotSatisfied,
-    /// The nodes cannot serve the request at the moment.
+    /// The cluster is temporarily unable to serve the request.
     Unavailable,
-    /// The cluster has no node in the regions of the bucket, or its last nodes there are leaving.
+    /// The cluster has no node in the bucket's regions, or its last nodes there are leaving.
     NoReplicas,
 }
 
@@ -37,15 +39,18 @@ impl Refusal {
         match reason {
             Reason::ConditionFailed(_) => Refusal::ConditionFailed,
             Reason::Conflict(_) => Refusal::Conflict,
+            Reason::ChangeBlocked(_) if reason.is_conflict() => Refusal::Conflict,
             Reason::NotFound(_) => Refusal::NotFound,
             Reason::TooManySiblings { .. } | Reason::SiblingsTooLarge { .. } => {
                 Refusal::TooManySiblings
             }
             Reason::TooLarge { .. } => Refusal::TooLarge,
             Reason::NotAllowed(_) => Refusal::NotAllowed,
-            Reason::Malformed(_) | Reason::BadContext(_) | Reason::Impossible(_) => {
-                Refusal::Invalid
-            }
+            Reason::Malformed(_)
+            | Reason::BadContext(_)
+            | Reason::Impossible(_)
+            | Reason::BucketMismatch(_)
+            | Reason::ChangeBlocked(_) => Refusal::Invalid,
             // Somebody has to free disk space.
             Reason::DiskFull { .. } => Refusal::DiskFull,
             Reason::NoReplicas(_) => Refusal::NoReplicas,
@@ -53,6 +58,7 @@ impl Refusal {
             Reason::Unavailable { .. }
             | Reason::Overloaded
             | Reason::Draining
+            | Reason::NodeRemoved
             | Reason::WrongLayout { .. }
             | Reason::BucketChanged(_)
             | Reason::HintsFull { .. }
@@ -71,5 +77,36 @@ impl Refusal {
     /// asked the other nodes.
     pub(crate) fn is_retryable(self) -> bool {
         matches!(self, Refusal::Unavailable | Refusal::SessionNotSatisfied)
+    }
+}
+
+/// The hint for a rejected request, in terms of this crate's API.
+pub(crate) fn hint(reason: &Reason) -> Option<String> {
+    let hint = match reason {
+        Reason::BucketMismatch(mismatch) => return Some(mismatch_hint(mismatch)),
+        Reason::NotFound(MissingResource::Bucket(..)) => "create it with `Client::ensure_bucket`",
+        Reason::TooManySiblings { .. } | Reason::SiblingsTooLarge { .. } => {
+            "merge them with `Bucket::update_json`"
+        }
+        other => other.default_hint()?,
+    };
+    Some(hint.to_owned())
+}
+
+fn mismatch_hint(mismatch: &BucketMismatch) -> String {
+    let setter = match mismatch.required {
+        BucketRequirement::Kind(kind) => format!(".kind(Kind::{kind:?})"),
+        BucketRequirement::Locks => ".consistency(Consistency::Linearizable)".to_owned(),
+    };
+    match (mismatch.actual, mismatch.required) {
+        (None, _) => format!(
+            "create it with `client.ensure_bucket({:?}){setter}`",
+            mismatch.bucket
+        ),
+        (Some(BucketKind::Register | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
+            format!("use a bucket created with `{setter}`")
+        }
+        (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),
+        (Some(kind), _) => format!("use `Bucket::{kind}`"),
     }
 }

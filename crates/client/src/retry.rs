@@ -108,7 +108,7 @@ impl Client {
                 _ => None,
             };
             if shared.regions().has_left(&region) {
-                let reason = Unsent::retryable("its region is down");
+                let reason = Unsent::retryable("region is down");
                 progress.on_outcome(&link.name, Outcome::NotSent(reason));
                 break;
             }
@@ -232,7 +232,7 @@ impl Client {
         }
         let is_refused = progress.is_refused();
         if is_refused && link.status() == LinkStatus::Failing {
-            return Some(Err(Unsent::retryable("it did not answer a moment ago")));
+            return Some(Err(Unsent::retryable("recently unreachable")));
         }
         let mut connecting = pin!(link.connect(&self.shared.transport));
         loop {
@@ -256,7 +256,7 @@ impl Client {
                 || progress.candidates().any(is_connected)
                 || self.shared.regions().has_left(&progress.region)
             {
-                return Some(Err(Unsent::retryable("connecting takes too long")));
+                return Some(Err(Unsent::retryable("connection timed out")));
             }
         }
     }

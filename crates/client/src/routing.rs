@@ -464,10 +464,7 @@ mod tests {
             .unwrap()
             .unwrap_err();
         assert!(error.may_have_happened());
-        assert!(
-            error.to_string().contains("may or may not have happened"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("outcome unknown"), "{error}");
 
         let mut progress = RequestProgress::new(&get(), "eu".into(), nodes());
         progress.next();

@@ -11,6 +11,8 @@ pub(crate) struct Unsent {
     pub(crate) reason: String,
     /// Whether another attempt may succeed without anybody changing anything.
     pub(crate) is_retryable: bool,
+    /// The node's message, if it rejected the client certificate as revoked.
+    pub(crate) revocation: Option<String>,
 }
 
 impl Unsent {
@@ -18,6 +20,7 @@ impl Unsent {
     pub(crate) fn retryable(reason: impl Into<String>) -> Self {
         Unsent {
             reason: reason.into(),
+            revocation: None,
             is_retryable: true,
         }
     }
@@ -26,6 +29,7 @@ impl Unsent {
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
         Unsent {
             reason: reason.into(),
+            revocation: None,
             is_retryable: false,
         }
     }
@@ -62,6 +66,10 @@ impl From<DialError> for Unsent {
         Unsent {
             reason: error.to_string(),
             is_retryable,
+            revocation: match error {
+                DialError::Revoked { reason, .. } => Some(reason),
+                _ => None,
+            },
         }
     }
 }
@@ -73,6 +81,7 @@ impl From<ResolveError> for Unsent {
             // exist.
             is_retryable: matches!(error, ResolveError::Unknown { .. }),
             reason: error.to_string(),
+            revocation: None,
         }
     }
 }
@@ -91,6 +100,7 @@ impl From<SendError> for Unsent {
         Unsent {
             is_retryable: matches!(error, SendError::Backlogged { .. } | SendError::Closed),
             reason: error.to_string(),
+            revocation: None,
         }
     }
 }

@@ -94,21 +94,21 @@ impl Request {
             (
                 "context",
                 context.is_some() && is_increment,
-                "an increment removes nothing",
+                "increments take no context",
             ),
             (
                 "op_id",
                 op_id.is_some() && !operation.counts(),
-                "only increments have an id",
+                "only increments take an op_id",
             ),
             (
                 "again",
                 again && op_id.is_none(),
-                "only an op_id identifies a retry",
+                "a retry requires an op_id",
             ),
         ];
         if let Some((at, _, why)) = unused.into_iter().find(|(_, is_unused, _)| *is_unused) {
-            return Err(wrong(at, format!("it would do nothing, because {why}")));
+            return Err(wrong(at, format!("not applicable: {why}")));
         }
         Ok(Request {
             operation,
@@ -123,7 +123,7 @@ fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Opera
     if depth > DEPTH_MAX {
         return Err(wrong(
             at,
-            format!("maps may be nested at most {DEPTH_MAX} deep"),
+            format!("map nesting too deep (limit {DEPTH_MAX})"),
         ));
     }
     let within = |key: &str| match at {
@@ -132,7 +132,7 @@ fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Opera
     };
     const KNOWN: [&str; 6] = ["increment", "min", "max", "add", "remove", "update"];
     if let Some(key) = object.keys().find(|key| !KNOWN.contains(&key.as_str())) {
-        let known = "no such operation; use increment, add, remove or update";
+        let known = "unknown operation; use increment, add, remove or update";
         return Err(wrong(&within(key), known.to_owned()));
     }
     let texts = |key: &str| -> Result<Vec<String>, JsonError> {
@@ -156,11 +156,11 @@ fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Opera
     let has = |key: &str| object.contains_key(key);
     let bound = ["min", "max"].into_iter().find(|name| has(name));
     if let Some(bound) = bound.filter(|_| !has("increment")) {
-        let problem = "it belongs to an increment, such as {\"increment\": -1, \"min\": 0}";
+        let problem = "requires an increment, such as {\"increment\": -1, \"min\": 0}";
         return Err(wrong(&within(bound), problem.to_owned()));
     }
     if has("min") && has("max") {
-        let problem = "an increment has one bound: give min or max";
+        let problem = "min and max are mutually exclusive";
         return Err(wrong(&within("max"), problem.to_owned()));
     }
     match (has("increment"), has("add"), has("update"), has("remove")) {
@@ -168,7 +168,7 @@ fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Opera
             let number = |key: &str| {
                 let number = &object[key];
                 number.as_i64().ok_or_else(|| {
-                    let whole = "a whole number of at most 64 bits with its sign";
+                    let whole = "a signed 64-bit integer";
                     expected(&within(key), whole, number)
                 })
             };
@@ -206,12 +206,11 @@ fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Opera
         }
         (false, false, false, false) => Err(wrong(
             if at.is_empty() { "body" } else { at },
-            "names no operation: give one of increment, add, remove, update".to_owned(),
+            "missing operation; use increment, add, remove or update".to_owned(),
         )),
         _ => Err(wrong(
             if at.is_empty() { "body" } else { at },
-            "mixes operations for several kinds of value: increment is for counters, add for sets, \
-             update for maps"
+            "mixed operation kinds: increment applies to counters, add to sets, update to maps"
                 .to_owned(),
         )),
     }
@@ -324,11 +323,11 @@ fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonE
     match (kind, json) {
         (Kind::Counter, Json::Number(number)) => match number.as_i64() {
             Some(total) => Ok(Value::Counter(total.into())),
-            None => Err(expected(at, "a whole number of 64 bits", json)),
+            None => Err(expected(at, "a 64-bit integer", json)),
         },
         (Kind::Counter, Json::String(digits)) => match digits.parse() {
             Ok(total) => Ok(Value::Counter(total)),
-            Err(_) => Err(expected(at, "a whole number", json)),
+            Err(_) => Err(expected(at, "an integer", json)),
         },
         (Kind::Counter, _) => Err(expected(at, "a number", json)),
         (Kind::Set, Json::Array(elements)) if !elements.is_empty() => {
@@ -342,7 +341,7 @@ fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonE
         (Kind::Set, _) => Err(expected(at, "an array of at least one string", json)),
         (Kind::Map, _) if depth > DEPTH_MAX => Err(wrong(
             at,
-            format!("maps may be nested at most {DEPTH_MAX} deep"),
+            format!("map nesting too deep (limit {DEPTH_MAX})"),
         )),
         (Kind::Map, Json::Object(fields)) if !fields.is_empty() => {
             let fields = fields.iter().map(|(word, inner)| {

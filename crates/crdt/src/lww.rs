@@ -33,8 +33,8 @@ impl Rules for Lww {
         }
     }
 
-    fn check(&self, action: &Action) -> Result<(), String> {
-        whole::check(self.properties().name, action)
+    fn supports(&self, action: &Action) -> bool {
+        whole::supports(action)
     }
 
     fn change(

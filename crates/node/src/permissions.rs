@@ -144,13 +144,13 @@ impl Standing {
         if row.node[self.state as usize] == 0 {
             Some(self.state.reason())
         } else if row.vnode[vnode as usize] == 0 {
-            Some("it has lost state or is new, and is copying data from the others")
+            Some("streaming data from other replicas")
         } else if row.role[self.role as usize] == 1 {
             None
         } else if self.role == Role::Dead {
-            Some("it was declared dead")
+            Some("declared dead")
         } else {
-            Some("it is not a member of the cluster")
+            Some("not a member of the cluster")
         }
     }
 }

@@ -264,12 +264,11 @@ impl<W> Backlogs<W> {
         bucket: &str,
     ) -> Result<&mut Backlog, Refusal> {
         if self.bytes_max == 0 {
-            let why =
-                "this node keeps no notifications, because its setting notify_backlog_bytes is 0";
+            let why = "notifications are disabled on this node (notify_backlog_bytes is 0)";
             return Err(Refusal::Impossible(why.to_owned()));
         }
         if bucket.len() > BUCKET_BYTES_MAX {
-            let why = format!("the name of a bucket has at most {BUCKET_BYTES_MAX} bytes");
+            let why = format!("bucket name too long (limit {BUCKET_BYTES_MAX} bytes)");
             return Err(Refusal::Malformed(why));
         }
         let backlogs = &mut self.backlogs[topic as usize];
@@ -302,7 +301,7 @@ impl<W> Backlogs<W> {
         poll: &LongPoll,
     ) -> Result<Lease, Refusal> {
         if poll.buckets.len() > POLL_BUCKETS_MAX {
-            let why = format!("a long poll has at most {POLL_BUCKETS_MAX} buckets");
+            let why = format!("too many buckets in a long poll (limit {POLL_BUCKETS_MAX})");
             return Err(Refusal::Malformed(why));
         }
         let waiting = account.lease(poll.topic, Resource::Polls, poll.buckets.len().max(1));
@@ -339,7 +338,7 @@ impl<W> Backlogs<W> {
         // An item must fit into the half that a full backlog keeps.
         let limit = match item {
             Notification::Changed(_) => {
-                let why = "only the node itself reports changes";
+                let why = "clients cannot publish change notifications";
                 return Err(Refusal::Malformed(why.to_owned()));
             }
             Notification::Message { .. } => self.bytes_max / 3,

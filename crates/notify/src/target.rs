@@ -32,13 +32,10 @@ pub enum WatchError {
     #[error("{0}")]
     Refused(Refusal),
     /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
-    #[error("the prefix has more than {WATCH_KEYS_MAX} keys: watch a longer prefix")]
+    #[error("too many keys under the prefix (limit {WATCH_KEYS_MAX}); watch a longer prefix")]
     TooManyKeys,
     /// The watch exceeds its [`Budget`](crate::Budget). It may work when other watches have ended.
-    #[error(
-        "the memory for watches, or this client's share of it, is used up: watch fewer or smaller \
-         values, or raise the setting http_response_bytes_max"
-    )]
+    #[error("watch memory limit reached (http_response_bytes_max); watch fewer or smaller values")]
     NoMemory,
 }
 

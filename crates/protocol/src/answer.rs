@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::bucket::{BucketDescription, BucketEntry};
 use crate::codec;
+use crate::error_details::{BlockedChange, BucketMismatch, ChangeBlocker, MissingResource};
 use crate::explanation::{ClusterStatus, Explanation};
 use crate::layouts::{BootstrapThrottle, KnownLayouts};
 use crate::listing::{KeyContent, Listing};
 use crate::lock::LockOutcome;
 use crate::notify::Notifications;
-use crate::quorum_timeout::{QuorumCause, QuorumTimeout};
+use crate::quorum_timeout::{DISK_FULL_HINT, QuorumCause, QuorumTimeout, outcome_text};
 use crate::regions::{Named, RegionReplicas};
 use crate::repair::Repaired;
 use crate::revocations::Revocations;
@@ -308,7 +309,12 @@ pub struct Description {
     pub layout: Bytes,
 }
 
-/// Why a node refused a request. Nothing was changed.
+/// Why a node rejected a request. The request was not applied.
+///
+/// `Display` gives the condition and the facts. Each interface appends one hint: its own, or
+/// [`Refusal::default_hint`]. Variants that hold a complete message get no further hint, so their
+/// message may end with advice that is valid in every interface. It must not name a CLI command, an
+/// HTTP route or a client method: use a structured variant for that.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Refusal {
@@ -376,7 +382,7 @@ pub enum Refusal {
     Conflict(String),
     /// The target of the request does not exist, for example a bucket to update that was never
     /// created.
-    NotFound(String),
+    NotFound(MissingResource),
     /// The bucket was dropped or created in the meantime. This is its new entry. A coordinator
     /// merges the entry into its bucket table. A client may retry at once.
     BucketChanged(Box<BucketEntry>),
@@ -406,6 +412,12 @@ pub enum Refusal {
     /// The cluster has no node in the regions of the bucket, or its last nodes there are leaving.
     /// An operator has to act. The text says how.
     NoReplicas(String),
+    /// The bucket's kind or consistency does not support the operation.
+    BucketMismatch(Box<BucketMismatch>),
+    /// A schema or layout change requires operator action.
+    ChangeBlocked(Box<BlockedChange>),
+    /// This node was removed from the cluster and no longer serves requests.
+    NodeRemoved,
 }
 
 impl Refusal {
@@ -415,6 +427,68 @@ impl Refusal {
         answered: 0,
         regions: Vec::new(),
     };
+
+    /// Creates a [`Refusal::ChangeBlocked`].
+    #[must_use]
+    pub fn blocked(blocker: ChangeBlocker, message: String) -> Refusal {
+        Refusal::ChangeBlocked(Box::new(BlockedChange { blocker, message }))
+    }
+
+    /// Whether this is [`Refusal::Conflict`] or a structured variant with the same meaning.
+    #[must_use]
+    pub fn is_conflict(&self) -> bool {
+        match self {
+            Refusal::Conflict(_) => true,
+            Refusal::ChangeBlocked(change) => change.blocker.is_conflict(),
+            _ => false,
+        }
+    }
+
+    /// Whether this is [`Refusal::Impossible`] or a structured variant with the same meaning.
+    #[must_use]
+    pub fn is_impossible(&self) -> bool {
+        match self {
+            Refusal::Impossible(_) | Refusal::BucketMismatch(_) => true,
+            Refusal::ChangeBlocked(change) => !change.blocker.is_conflict(),
+            _ => false,
+        }
+    }
+
+    /// The hint for interfaces that have no more specific one.
+    #[must_use]
+    pub fn default_hint(&self) -> Option<&'static str> {
+        Some(match self {
+            Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => {
+                "read the key and write a merged value with the returned context"
+            }
+            Refusal::Unavailable { .. } | Refusal::Overloaded | Refusal::SessionNotSatisfied => {
+                "retry later"
+            }
+            Refusal::WrongLayout { .. } | Refusal::BucketChanged(_) => "retry the request",
+            Refusal::Draining | Refusal::DiskFailed(_) => "retry on another node",
+            Refusal::Corrupt(_) | Refusal::Recovering(_) | Refusal::ReadFailed(_) => {
+                "retry later or on another node"
+            }
+            Refusal::NodeRemoved => "connect to another node",
+            Refusal::DiskFull { .. } => DISK_FULL_HINT,
+            Refusal::HintsFull { .. } => "bring the unreachable node back",
+            Refusal::ClockOff(_) => "check NTP",
+            Refusal::BucketMismatch(mismatch) if mismatch.actual.is_some() => "use another bucket",
+            Refusal::BucketMismatch(_) | Refusal::NotFound(MissingResource::Bucket(..)) => {
+                "create the bucket first"
+            }
+            Refusal::ChangeBlocked(change) => change.blocker.default_hint(),
+            Refusal::Malformed(_)
+            | Refusal::BadContext(_)
+            | Refusal::TooLarge { .. }
+            | Refusal::Impossible(_)
+            | Refusal::NotAllowed(_)
+            | Refusal::ConditionFailed(_)
+            | Refusal::Conflict(_)
+            | Refusal::NotFound(_)
+            | Refusal::NoReplicas(_) => return None,
+        })
+    }
 
     /// The same refusal, which says which key of a write is the reason. Refusals without a text
     /// stay as they are.
@@ -445,6 +519,7 @@ impl Refusal {
             Refusal::Unavailable { .. }
                 | Refusal::Overloaded
                 | Refusal::Draining
+                | Refusal::NodeRemoved
                 | Refusal::DiskFailed(_)
                 | Refusal::WrongLayout { .. }
                 | Refusal::Corrupt(_)
@@ -472,22 +547,27 @@ impl QuorumCause {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let not_applied = outcome_text(false);
         match self {
-            Refusal::Malformed(why) | Refusal::BadContext(why) | Refusal::Impossible(why) => {
-                f.write_str(why)
-            }
+            Refusal::Malformed(message)
+            | Refusal::BadContext(message)
+            | Refusal::Impossible(message)
+            | Refusal::NotAllowed(message)
+            | Refusal::ConditionFailed(message)
+            | Refusal::Conflict(message)
+            | Refusal::NoReplicas(message) => f.write_str(message),
+            Refusal::NotFound(resource) => write!(f, "{resource}"),
+            Refusal::BucketMismatch(mismatch) => write!(f, "{mismatch}"),
+            Refusal::ChangeBlocked(change) => f.write_str(&change.message),
             Refusal::TooLarge { size, limit } => {
-                write!(f, "{size} bytes are more than the limit of {limit}")
+                write!(f, "size limit exceeded: {size} bytes (limit {limit})")
             }
-            Refusal::TooManySiblings { count, limit } => write!(
-                f,
-                "the key would have {count} siblings, and the limit is {limit}: read it and put \
-                 with the context of that answer"
-            ),
+            Refusal::TooManySiblings { count, limit } => {
+                write!(f, "too many siblings: {count} (limit {limit})")
+            }
             Refusal::SiblingsTooLarge { size, limit } => write!(
                 f,
-                "the key's siblings would have {size} bytes together, and the limit is {limit}: \
-                 read it and put with the context of that answer"
+                "siblings too large: {size} bytes in total (limit {limit})"
             ),
             Refusal::Unavailable {
                 needed: 1,
@@ -495,7 +575,7 @@ impl fmt::Display for Refusal {
                 regions,
             } => write!(
                 f,
-                "no primary replica is in reach{}; nothing was changed: try again when one is back",
+                "quorum unavailable: no primary replica is reachable{}; {not_applied}",
                 Named(regions)
             ),
             Refusal::Unavailable {
@@ -504,66 +584,36 @@ impl fmt::Display for Refusal {
                 regions,
             } => write!(
                 f,
-                "{needed} replicas are needed and {answered} are in reach{}; nothing was sent: try \
-                 again later. An eventually consistent get or write can also ask for fewer",
+                "quorum unavailable: {needed} replicas required, {answered} reachable{}; \
+                 {not_applied}",
                 Named(regions)
             ),
-            Refusal::Overloaded => {
-                f.write_str("this node has more requests than it will queue: try again shortly")
-            }
-            Refusal::Draining => f.write_str("this node is closing: ask another"),
-            Refusal::DiskFailed(why) => write!(
-                f,
-                "a node takes no writes, because its disk has failed or is full: {why}"
-            ),
+            Refusal::Overloaded => f.write_str("node overloaded: request queue is full"),
+            Refusal::Draining => f.write_str("node is shutting down"),
+            Refusal::NodeRemoved => f.write_str("node was removed from the cluster"),
+            Refusal::DiskFailed(cause) => write!(f, "disk failed or full: {cause}"),
             Refusal::WrongLayout { version } => {
-                write!(
-                    f,
-                    "the request was sent for another layout; this node has version {version}"
-                )
+                write!(f, "layout version mismatch: node has version {version}")
             }
-            Refusal::Corrupt(what) => write!(f, "a record is corrupt on this replica: {what}"),
-            Refusal::Recovering(why) => {
-                write!(
-                    f,
-                    "this replica cannot answer yet, try again shortly: {why}"
-                )
-            }
-            Refusal::NotAllowed(why)
-            | Refusal::ConditionFailed(why)
-            | Refusal::Conflict(why)
-            | Refusal::NotFound(why)
-            | Refusal::NoReplicas(why) => f.write_str(why),
+            Refusal::Corrupt(cause) => write!(f, "corrupt record: {cause}"),
+            Refusal::Recovering(cause) => write!(f, "node not ready: {cause}"),
             Refusal::BucketChanged(entry) => write!(
                 f,
-                "bucket '{}' was dropped or created a moment ago, and nothing was done: ask again",
+                "bucket '{}' was dropped or created concurrently; {not_applied}",
                 entry.name
             ),
-            Refusal::DiskFull { free, needed } => write!(
-                f,
-                "the disk is nearly full ({free} bytes are free, and writes need {needed}): delete \
-                 something, make room, or add nodes"
-            ),
+            Refusal::DiskFull { free, needed } => {
+                write!(f, "disk nearly full: {free} bytes free, {needed} required")
+            }
             Refusal::HintsFull { held, limit } => write!(
                 f,
-                "this node holds {held} bytes of hints for a node that is out of reach, and may \
-                 hold {limit}: bring that node back"
+                "hint storage full: {held} bytes for an unreachable node (limit {limit})"
             ),
             Refusal::SessionNotSatisfied => f.write_str(
-                "no node in reach has all that this session has seen of the key: try again \
-                 shortly, or go on without the session",
+                "session guarantee not met: no reachable replica has caught up with the session",
             ),
-            Refusal::ReadFailed(why) => {
-                write!(
-                    f,
-                    "this replica could not read its disk, try again shortly: {why}"
-                )
-            }
-            Refusal::ClockOff(why) => write!(
-                f,
-                "nothing was written, because the time would be stored and {why}: set the clock \
-                 right, with NTP for instance, or ask another node"
-            ),
+            Refusal::ReadFailed(cause) => write!(f, "disk read failed: {cause}"),
+            Refusal::ClockOff(cause) => write!(f, "clock not synchronized: {cause}; {not_applied}"),
         }
     }
 }

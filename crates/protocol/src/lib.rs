@@ -17,6 +17,7 @@ mod certificates;
 mod codec;
 mod consensus;
 mod coverage;
+mod error_details;
 mod explanation;
 mod fair_queue;
 mod flow;
@@ -68,6 +69,10 @@ pub use consensus::{
     AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, ProposalVersion, Vote,
 };
 pub use coverage::{Coverage, last_region_text};
+pub use error_details::{
+    BlockedChange, BucketMismatch, BucketRequirement, ChangeBlocker, MissingBucketCause,
+    MissingResource, with_hint,
+};
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
     ExpiredSpace, ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition,
@@ -117,7 +122,7 @@ pub use options::Options;
 pub use overload::{Offender, Overload};
 pub use principal::Principal;
 pub use quorum::{QUORUM_COUNT_MAX, Quorum};
-pub use quorum_timeout::{QuorumCause, QuorumTimeout};
+pub use quorum_timeout::{QuorumCause, QuorumTimeout, outcome_text};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
 pub use regions::{Backlog, RegionLink, RegionReplicas};
 pub use repair::{

@@ -505,7 +505,8 @@ impl Message {
         let id = codec::first_number(rest).map(RequestId)?;
         let refusal = || {
             Refusal::Impossible(format!(
-                "the receiver, version {}, cannot read the message ({error}): update it",
+                "unsupported message: version {} cannot decode it ({error}); upgrade the receiving \
+                 node",
                 env!("CARGO_PKG_VERSION")
             ))
         };

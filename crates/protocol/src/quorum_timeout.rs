@@ -83,28 +83,53 @@ impl QuorumTimeout {
             self.refused_for.unwrap_or(QuorumCause::NodeLost)
         }
     }
+
+    /// The condition and the facts, without the outcome.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let condition = match self.cause() {
+            QuorumCause::TimedOut => "quorum timeout",
+            QuorumCause::NodeLost => "quorum not reached (connection lost)",
+            QuorumCause::Refused => "quorum not reached (rejected by replicas)",
+            QuorumCause::DisksFull => "quorum not reached (disks nearly full)",
+            QuorumCause::BucketDropped => "quorum not reached (bucket dropped or flushed)",
+        };
+        format!(
+            "{condition}: {needed} replica{plural} required, {answered} responded{regions}",
+            needed = self.needed,
+            plural = if self.needed == 1 { "" } else { "s" },
+            answered = self.answered,
+            regions = Named(&self.regions)
+        )
+    }
+
+    /// The hint for interfaces that have no more specific one. It never suggests retrying a write
+    /// whose outcome is unknown.
+    #[must_use]
+    pub fn default_hint(&self) -> Option<&'static str> {
+        match self.cause() {
+            QuorumCause::DisksFull => Some(DISK_FULL_HINT),
+            _ if self.may_have_written => None,
+            _ => Some("retry later"),
+        }
+    }
+}
+
+pub(crate) const DISK_FULL_HINT: &str = "free disk space or add nodes";
+
+/// States whether a failed request may have taken effect, in the same words for all interfaces.
+#[must_use]
+pub const fn outcome_text(may_have_written: bool) -> &'static str {
+    if may_have_written {
+        "outcome unknown: the write may have been applied"
+    } else {
+        "the request was not applied"
+    }
 }
 
 impl fmt::Display for QuorumTimeout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let why = match self.cause() {
-            QuorumCause::TimedOut => " in time",
-            QuorumCause::NodeLost => " before the others were lost",
-            QuorumCause::Refused => ", because others refused",
-            QuorumCause::DisksFull => ", because the disks of others are nearly full",
-            QuorumCause::BucketDropped => " before the bucket was dropped or emptied",
-        };
-        let outcome = if self.may_have_written {
-            "the outcome is unknown: the write may or may not have happened"
-        } else {
-            "nothing was changed"
-        };
-        write!(
-            f,
-            "{needed} replicas were needed and {answered} answered{why}{regions}; {outcome}",
-            needed = self.needed,
-            answered = self.answered,
-            regions = Named(&self.regions)
-        )
+        let outcome = outcome_text(self.may_have_written);
+        write!(f, "{}; {outcome}", self.summary())
     }
 }

@@ -22,21 +22,21 @@ pub struct RegionReplicas {
     pub answered: u32,
 }
 
-/// Names regions in an error: `: region ap has 0 of 3`.
+/// Names regions in an error: ` (region ap has 0 of 3)`.
 pub(crate) struct Named<'a>(pub(crate) &'a [RegionReplicas]);
 
 impl fmt::Display for Named<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, reported) in self.0.iter().enumerate() {
-            let before = if at == 0 { ":" } else { "," };
+            let before = if at == 0 { " (" } else { ", " };
             let RegionReplicas {
                 region,
                 replicas,
                 answered,
             } = reported;
-            write!(f, "{before} region {region} has {answered} of {replicas}")?;
+            write!(f, "{before}region {region} has {answered} of {replicas}")?;
         }
-        Ok(())
+        f.write_str(if self.0.is_empty() { "" } else { ")" })
     }
 }
 

@@ -7,6 +7,9 @@ use thiserror::Error;
 /// What is wrong, and what to do.
 type Sentence = Cow<'static, str>;
 
+const OVER_BUDGET: &str = "the command needs too much work, or its reply is too large: ask for \
+                           less at once";
+
 /// Why a command has failed. A client gets the text of [`Display`](std::fmt::Display), whose first
 /// word is the code that libraries compare.
 ///
@@ -26,7 +29,7 @@ pub enum Error {
     #[error("ERR {0}")]
     TooLarge(Sentence),
     /// The request has used up its [`Budget`](crate::Budget).
-    #[error("ERR the command needs too much work, or its reply is too large: ask for less at once")]
+    #[error("ERR {OVER_BUDGET}")]
     OverBudget,
     /// Memory or disks are nearly full.
     #[error("OOM {0}")]
@@ -97,6 +100,20 @@ impl Error {
             self,
             Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_)
         )
+    }
+
+    /// The text without the generic `ERR` code, for embedding in another error.
+    #[must_use]
+    pub fn message(&self) -> String {
+        match self {
+            Error::Invalid(message)
+            | Error::Unsupported(message)
+            | Error::TooLarge(message)
+            | Error::Unavailable(message)
+            | Error::Unconfirmed(message) => message.to_string(),
+            Error::OverBudget => OVER_BUDGET.to_owned(),
+            other => other.to_string(),
+        }
     }
 
     /// The length of its sentence, in bytes.

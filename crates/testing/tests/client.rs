@@ -267,10 +267,7 @@ async fn a_method_for_another_kind_of_bucket_is_refused_with_the_right_one() -> 
     let client = cluster.client();
     let hits = client.bucket("hits").kind(Kind::Counter).ensure().await?;
     let error = hits.put("home", "5").await.unwrap_err().to_string();
-    assert!(
-        error.contains("use the operations for a counter"),
-        "{error}"
-    );
+    assert!(error.contains("use `Bucket::counter`"), "{error}");
     hits.counter("home").add(1).await?;
     let error = hits.get("home").await.unwrap_err().to_string();
     assert!(error.contains("read it with `show`"), "{error}");
@@ -278,7 +275,7 @@ async fn a_method_for_another_kind_of_bucket_is_refused_with_the_right_one() -> 
     let texts = client.bucket("b");
     let error = texts.counter("home").add(1).await;
     let error = error.unwrap_err().to_string();
-    assert!(error.contains("use put, get and delete"), "{error}");
+    assert!(error.contains("was not created"), "{error}");
     texts.put("home", "5").await?;
     let error = texts.show("home").await.unwrap_err().to_string();
     assert!(error.contains("read it with `get`"), "{error}");

@@ -158,7 +158,7 @@ async fn ordinary_buckets_other_values_and_short_leases_are_refused() -> Result<
     let cluster = Cluster::start(3);
     let ordinary = cluster.client().bucket("ordinary");
     let error = ordinary.lock("k").await.unwrap_err();
-    assert!(error.to_string().contains("--consistency"), "{error}");
+    assert!(error.to_string().contains(".consistency("), "{error}");
     assert!(ordinary.get("k").await?.is_none());
 
     let locks = create(&cluster).await?;

@@ -31,7 +31,7 @@ pub(crate) fn reason(revoked: &Identity) -> String {
             "node {id} was removed from the cluster, and its certificate was revoked: stop it"
         ),
         Identity::Client(name) => format!(
-            "the certificate '{name}' was revoked: create a new one with `quorate certificates \
+            "client certificate '{name}' was revoked; create a new one with `quorate certificates \
              issue`"
         ),
     }

@@ -26,7 +26,7 @@ groups:
           (
             sum by (instance) (rate(quorate_refused_total{
               reason!~"malformed|bad_context|impossible|too_.*|siblings_too_large|not_.*",
-              reason!~"condition_failed|conflict|bucket_changed|session_not_satisfied"
+              reason!~"condition_failed|conflict|change_blocked|bucket_.*|session_not_satisfied"
             }[5m]))
             + sum by (instance) (rate(quorate_requests_total{outcome="quorum_timeout"}[5m]))
           )

@@ -57,7 +57,7 @@ impl Scenario {
             let (first, second) = (primaries[0], primaries[1]);
 
             partition(&network, NODES, &[first]);
-            let is_unknown = run(first, self.unknown).contains("outcome is unknown");
+            let is_unknown = run(first, self.unknown).contains("outcome unknown");
             let has_noticed = |node: &u16| cluster.metric(*node, "quorate_peers_up") == Some(1);
             assert!(wait_until(BOUND, || primaries[1..].iter().all(has_noticed)));
             let written = succeeds(second, self.meanwhile);

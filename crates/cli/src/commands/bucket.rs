@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::replica_set::description::{RegionCopies, regions_text};
 use crate::failure::Failure;
+use crate::hints::error_message;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
@@ -204,7 +205,7 @@ impl Bucket {
                         Some(Refusal::Unavailable { .. }) if needs_all_nodes => {
                             Failure::new(format!("{NEEDS_ALL_NODES}: check `quorate status`"))
                         }
-                        _ => Failure::new(error),
+                        _ => Failure::of_request(&error),
                     })?;
                     for warning in linearizable_warnings(&created, &client.layout()) {
                         output::remark(&warning);
@@ -335,8 +336,8 @@ fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<Str
 
 fn not_found(error: Error) -> Failure {
     match refusal(&error) {
-        Some(Refusal::NotFound(why)) => Failure::NotFound(why.clone()),
-        _ => Failure::new(error),
+        Some(Refusal::NotFound(_)) => Failure::NotFound(error_message(&error)),
+        _ => Failure::of_request(&error),
     }
 }
 

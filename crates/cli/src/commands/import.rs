@@ -13,6 +13,7 @@ use crate::commands::import_redis::FromRedis;
 use crate::content_type;
 use crate::failure::Failure;
 use crate::feed::{self, LoadedFile};
+use crate::hints::error_message;
 use crate::options::{ClusterArgs, TimeoutArgs, WriteArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::problems::Problems;
@@ -134,7 +135,7 @@ impl Import {
                     counts.bytes += bytes;
                 }
                 FileOutcome::TooLarge(path) => problems.skip(&path, Skip::ValueTooLarge),
-                FileOutcome::Failed(key, error) => problems.fail(&key, &error.to_string()),
+                FileOutcome::Failed(key, error) => problems.fail(&key, &error_message(&error)),
             };
             feed::process_files(self.dirs, self.value_bytes_max, &mut problems, work, done).await
         })?;

@@ -15,6 +15,7 @@ use quorate_protocol::{Options, Quorum, Refusal};
 use serde_json::json;
 
 use crate::failure::Failure;
+use crate::hints::error_message;
 use crate::lines::{self, Line, ReadError};
 use crate::ndjson::{Entry, LINE_BYTES_MAX, LineContent};
 use crate::options::{ClusterArgs, TimeoutArgs};
@@ -320,7 +321,7 @@ async fn store(
                                     || (name == "consistency" && text != "eventual")
                             }) =>
                     {
-                        break LineOutcome::Failed(error.to_string());
+                        break LineOutcome::Failed(error_message(&error));
                     }
                     Err(error) => Err(error),
                 }
@@ -358,7 +359,7 @@ async fn store(
             Err(error) => match refusal(&error) {
                 // The change is too large for one value, or the value has another kind than its
                 // bucket.
-                Some(refusal @ (Refusal::Conflict(_) | Refusal::Impossible(_))) if is_crdt => {
+                Some(refusal) if is_crdt && (refusal.is_conflict() || refusal.is_impossible()) => {
                     break LineOutcome::Bad(refusal.to_string());
                 }
                 Some(Refusal::SiblingsTooLarge { size, limit }) => {
@@ -387,10 +388,10 @@ async fn store(
                     if !refusal.may_succeed_elsewhere()
                         && !matches!(refusal, Refusal::NotFound(_)) =>
                 {
-                    break LineOutcome::Failed(error.to_string());
+                    break LineOutcome::Failed(error_message(&error));
                 }
                 _ if retries.wait_to_write(&error, &client, &entry.bucket).await => {}
-                _ => break LineOutcome::Failed(error.to_string()),
+                _ => break LineOutcome::Failed(error_message(&error)),
             },
         }
     };

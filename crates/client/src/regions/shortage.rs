@@ -21,7 +21,9 @@ impl Shortage {
                 .iter()
                 .any(|one| one.region == region && one.answered <= one.replicas / 2)
                 .then_some(Shortage::Replicas),
-            Refusal::Recovering(_) | Refusal::Draining => Some(Shortage::Replicas),
+            Refusal::Recovering(_) | Refusal::Draining | Refusal::NodeRemoved => {
+                Some(Shortage::Replicas)
+            }
             Refusal::DiskFull { .. } | Refusal::HintsFull { .. } | Refusal::DiskFailed(_) => {
                 Some(Shortage::DiskSpace)
             }

@@ -11,7 +11,7 @@ use crate::base::value::Value;
 
 /// The difference between a counter and its new total does not fit into one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("a counter would have to change by {0} at once, which is more than 64 bits hold")]
+#[error("counter overflow: a delta of {0} exceeds 64 bits")]
 pub struct TooFar(pub i128);
 
 impl Value {

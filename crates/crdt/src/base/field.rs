@@ -86,12 +86,12 @@ pub struct Field {
 pub enum FieldError {
     /// The word does not say the kind of the field.
     #[error(
-        "'{0}' does not say its kind: a field ends in _counter, _set, _map, _flag or _register, \
-         with a name before it"
+        "invalid field name '{0}': expected a name followed by _counter, _set, _map, _flag or \
+         _register"
     )]
     NoKind(String),
     /// The name is longer than [`NAME_BYTES_MAX`].
-    #[error("a field's name has {0} bytes, and the limit is {NAME_BYTES_MAX}")]
+    #[error("field name too long: {0} bytes (limit {NAME_BYTES_MAX})")]
     TooLong(usize),
 }
 

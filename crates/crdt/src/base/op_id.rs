@@ -31,7 +31,7 @@ pub struct OpId {
 
 /// The text is not a valid id of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("an op_id must have 1 to {OP_ID_BYTES_MAX} bytes, and this one has {0}")]
+#[error("invalid op_id length: {0} bytes (must be 1 to {OP_ID_BYTES_MAX})")]
 pub struct OpIdError(pub usize);
 
 impl OpId {

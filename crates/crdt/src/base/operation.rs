@@ -20,7 +20,7 @@ pub const NAMED_MAX: usize = 20_000;
 
 /// The error for an operation that names more than [`NAMED_MAX`] elements and fields.
 pub(crate) const NAMES_TOO_MANY: &str =
-    "it names more than 20000 elements and fields: send several operations";
+    "too many elements and fields (limit 20000); split the operation";
 
 /// An operation on a CRDT. Additions need no context.
 #[derive(Clone, PartialEq, Eq, Debug)]

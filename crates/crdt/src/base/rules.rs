@@ -23,16 +23,13 @@ pub trait Rules: Debug + Sync {
     /// What a node must know to route, check and maintain values of this kind.
     fn properties(&self) -> KindProperties;
 
-    /// Checks that values of this kind support an action.
-    ///
-    /// # Errors
-    /// What to do instead, as the end of a sentence about the bucket.
-    fn check(&self, action: &Action) -> Result<(), String>;
+    /// Whether values of this kind support an action.
+    fn supports(&self, action: &Action) -> bool;
 
     /// Computes the change that a write makes to a record.
     ///
     /// # Panics
-    /// If [`Rules::check`] refuses the action.
+    /// If the kind does not [support](Rules::supports) the action.
     fn change(
         &self,
         write: &Write,

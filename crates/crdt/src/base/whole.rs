@@ -7,15 +7,9 @@ use crate::base::expiry::NewExpiry;
 use crate::base::rules::Rules;
 use crate::base::write::{Action, Change, Refusal, WriteInputs};
 
-/// [`Rules::check`] for the kind with this name.
-pub(crate) fn check(kind: &str, action: &Action) -> Result<(), String> {
-    match action {
-        Action::Change(_) => Err(format!(
-            "has kind {kind}: use put, get and delete (over HTTP: /v1/buckets/BUCKET/keys/KEY), or \
-             create a bucket for counters, sets or maps"
-        )),
-        _ => Ok(()),
-    }
+/// Implements [`Rules::supports`].
+pub(crate) fn supports(action: &Action) -> bool {
+    !matches!(action, Action::Change(_))
 }
 
 /// The change that a new expiry time makes, and nothing else. Empty if there is no value, for

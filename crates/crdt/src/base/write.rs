@@ -184,22 +184,22 @@ pub type NextDot<'a> = &'a mut dyn FnMut() -> DotRange;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Refusal {
     /// The operation is for values of another kind.
-    #[error("{0} is of kind {1}, which has no such operation")]
+    #[error("unsupported operation: {0} is of kind {1}")]
     Kind(String, Kind),
     /// The name of a field is invalid: it has no kind, or is too long.
     #[error(transparent)]
     Field(#[from] FieldError),
     /// The write both adds and removes the same element or field.
-    #[error("'{0}' is both changed and removed: send two operations, one after the other")]
+    #[error("conflicting operations: '{0}' is both changed and removed; send them separately")]
     Contradiction(String),
     /// Maps are nested more than [`DEPTH_MAX`] deep.
-    #[error("maps may be nested at most {DEPTH_MAX} deep")]
+    #[error("map nesting too deep (limit {DEPTH_MAX})")]
     TooDeep,
     /// A put has several values, or none, and the last writer wins in this bucket.
-    #[error("keys of kind lww have only one value, but the write contains {0}")]
+    #[error("invalid value count: an lww key takes exactly one value, got {0}")]
     NotOneValue(usize),
     /// The key would have more than [`Limits::siblings_max`] siblings.
-    #[error("the key would have {count} siblings, and the limit is {limit}")]
+    #[error("too many siblings: {count} (limit {limit})")]
     TooManySiblings {
         /// The number of siblings that it would have.
         count: usize,
@@ -207,7 +207,7 @@ pub enum Refusal {
         limit: usize,
     },
     /// The siblings would have more than [`Limits::siblings_bytes_max`] bytes.
-    #[error("the siblings would have {size} bytes together, and the limit is {limit}")]
+    #[error("siblings too large: {size} bytes in total (limit {limit})")]
     SiblingsTooLarge {
         /// The total size that they would have, in bytes.
         size: usize,
@@ -215,9 +215,7 @@ pub enum Refusal {
         limit: usize,
     },
     /// The value would have more than [`Limits::items_max`] items.
-    #[error(
-        "the value would have {count} items, and the limit is {limit}: spread it over several keys"
-    )]
+    #[error("value too large: {count} items (limit {limit}); split it across several keys")]
     TooMany {
         /// The number of items that it would have.
         count: usize,
@@ -225,9 +223,7 @@ pub enum Refusal {
         limit: usize,
     },
     /// The value would have more than [`Limits::bytes_max`] bytes.
-    #[error(
-        "the value would have {size} bytes, and the limit is {limit}: spread it over several keys"
-    )]
+    #[error("value too large: {size} bytes (limit {limit}); split it across several keys")]
     TooLarge {
         /// The size that it would have, in bytes.
         size: usize,
@@ -236,9 +232,8 @@ pub enum Refusal {
     },
     /// The counter remembers so many operation ids that it has no room for another.
     #[error(
-        "the value would have {size} bytes with the operation ids that its counters remember, and \
-         the limit is {limit}: combine several increments into one, or omit op_id, for a minute or \
-         two"
+        "too many recent operation ids: the value would be {size} bytes (limit {limit}); combine \
+         increments into fewer operations"
     )]
     TooManyIds {
         /// The size that the value would have, in bytes.
@@ -247,13 +242,13 @@ pub enum Refusal {
         limit: usize,
     },
     /// The total would not fit into 64 bits.
-    #[error("the counter is at {total} and would leave the range of 64-bit numbers")]
+    #[error("counter overflow: the result exceeds 64 bits (current value {total})")]
     Overflow {
         /// The current total.
         total: i128,
     },
     /// The counter would be out of the bound that the operation names.
-    #[error("the counter is at {total}, and would be {}", beyond(*.bound))]
+    #[error("counter out of bounds: current value is {total}, result would be {}", beyond(*.bound))]
     OutOfBounds {
         /// The current total.
         total: i128,
@@ -262,9 +257,8 @@ pub enum Refusal {
     },
     /// The operation may have been counted already, too long ago to be remembered.
     #[error(
-        "the op_id was made {age_s} s ago by its client's clock, and an operation may be sent \
-         again for {} s: read the value, and send a new operation if necessary. If the op_id was \
-         made just now, that clock is behind",
+        "op_id expired: {age_s} s old by the client's timestamp (retry window {} s); read the \
+         value to check whether the operation was applied",
         RETRY_MS / 1000
     )]
     TooOld {
@@ -275,7 +269,7 @@ pub enum Refusal {
     #[error("{0}")]
     Command(quorate_redis::Error),
     /// The key may have been written since a `WATCH` read its version.
-    #[error("the key may have changed since WATCH")]
+    #[error("key may have changed since WATCH")]
     VersionChanged,
     /// The stored record is invalid.
     #[error("the stored value is {0}")]

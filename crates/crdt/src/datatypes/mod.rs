@@ -44,22 +44,11 @@ impl Rules for DataType {
         }
     }
 
-    fn check(&self, action: &Action) -> Result<(), String> {
-        let kind = self.0;
+    fn supports(&self, action: &Action) -> bool {
         match action {
-            Action::Put(_) => Err(format!(
-                "has kind {kind}, whose values cannot be put as a whole: use the operations for a \
-                 {kind} (over HTTP: /v1/buckets/BUCKET/crdt/KEY)"
-            )),
-            Action::Change(change) if !change.operations.iter().all(|one| one.is_for(kind)) => {
-                let by = match kind {
-                    Kind::Counter => "increment",
-                    Kind::Set => "add and remove",
-                    _ => "update and remove",
-                };
-                Err(format!("has kind {kind}: its values are changed by {by}"))
-            }
-            _ => Ok(()),
+            Action::Put(_) => false,
+            Action::Change(change) => change.operations.iter().all(|one| one.is_for(self.0)),
+            _ => true,
         }
     }
 

@@ -84,19 +84,12 @@ impl Rules for Redis {
         }
     }
 
-    fn check(&self, action: &Action) -> Result<(), String> {
+    fn supports(&self, action: &Action) -> bool {
         let is_command = |operation: &Operation| matches!(operation, Operation::Redis(_));
         match action {
-            Action::Put(_) => Err(
-                "has kind redis, whose values cannot be put as a whole: use a Redis client".into(),
-            ),
-            Action::Change(one) if one.id.is_some() || !one.operations.iter().all(is_command) => {
-                Err(
-                    "has kind redis: its values are changed by the commands of Redis clients"
-                        .into(),
-                )
-            }
-            _ => Ok(()),
+            Action::Put(_) => false,
+            Action::Change(one) => one.id.is_none() && one.operations.iter().all(is_command),
+            _ => true,
         }
     }
 

@@ -96,36 +96,36 @@ fn errors_name_the_wrong_field() {
         ),
         (
             "{}",
-            "body: names no operation: give one of increment, add, remove, update",
+            "body: missing operation; use increment, add, remove or update",
         ),
         (
             r#"{"increment": "5"}"#,
-            r#"increment: expected a whole number of at most 64 bits with its sign, found "5""#,
+            r#"increment: expected a signed 64-bit integer, found "5""#,
         ),
         (
             r#"{"increment": 1.5}"#,
-            "increment: expected a whole number of at most 64 bits with its sign, found 1.5",
+            "increment: expected a signed 64-bit integer, found 1.5",
         ),
         (
             r#"{"increment": 1, "min": null}"#,
-            "min: expected a whole number of at most 64 bits with its sign, found null",
+            "min: expected a signed 64-bit integer, found null",
         ),
         (
             r#"{"add": ["a"], "min": 0}"#,
-            r#"min: it belongs to an increment, such as {"increment": -1, "min": 0}"#,
+            r#"min: requires an increment, such as {"increment": -1, "min": 0}"#,
         ),
         (
             r#"{"increment": 1, "min": 0, "max": 5}"#,
-            "max: an increment has one bound: give min or max",
+            "max: min and max are mutually exclusive",
         ),
         (
             r#"{"incremnt": 5}"#,
-            "incremnt: no such operation; use increment, add, remove or update",
+            "incremnt: unknown operation; use increment, add, remove or update",
         ),
         (
             r#"{"increment": 5, "add": ["a"]}"#,
-            "body: mixes operations for several kinds of value: increment is for counters, add for \
-             sets, update for maps",
+            "body: mixed operation kinds: increment applies to counters, add to sets, update to \
+             maps",
         ),
         (
             r#"{"add": "a"}"#,
@@ -134,8 +134,8 @@ fn errors_name_the_wrong_field() {
         (r#"{"add": ["a", 1]}"#, "add[1]: expected a string, found 1"),
         (
             r#"{"update": {"hits": 1}}"#,
-            "update.hits: 'hits' does not say its kind: a field ends in _counter, _set, _map, \
-             _flag or _register, with a name before it",
+            "update.hits: invalid field name 'hits': expected a name followed by _counter, _set, \
+             _map, _flag or _register",
         ),
         (
             r#"{"update": {"hits_counter": 1}}"#,
@@ -151,7 +151,7 @@ fn errors_name_the_wrong_field() {
         ),
         (
             r#"{"increment": 1, "op_id": ""}"#,
-            "op_id: an op_id must have 1 to 128 bytes, and this one has 0",
+            "op_id: invalid op_id length: 0 bytes (must be 1 to 128)",
         ),
     ];
     for (body, right) in wrong {
@@ -160,7 +160,7 @@ fn errors_name_the_wrong_field() {
     assert!(
         read(&deep)
             .unwrap_err()
-            .ends_with("maps may be nested at most 8 deep")
+            .ends_with("map nesting too deep (limit 8)")
     );
 }
 

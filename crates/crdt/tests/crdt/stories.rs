@@ -370,15 +370,15 @@ fn invalid_operations_are_refused_before_a_dot_is_generated() {
         few,
     ));
     let right = [
-        "the key is of kind set, which has no such operation",
-        "in_map.name_register is of kind register, which has no such operation",
-        "'a' is both changed and removed: send two operations, one after the other",
-        "'hits' does not say its kind: a field ends in _counter, _set, _map, _flag or _register, \
-         with a name before it",
-        "the value would have 3 items, and the limit is 2: spread it over several keys",
-        "the value would have 41 bytes, and the limit is 40: spread it over several keys",
-        "maps may be nested at most 8 deep",
-        "the counter is at 9223372036854775807 and would leave the range of 64-bit numbers",
+        "unsupported operation: the key is of kind set",
+        "unsupported operation: in_map.name_register is of kind register",
+        "conflicting operations: 'a' is both changed and removed; send them separately",
+        "invalid field name 'hits': expected a name followed by _counter, _set, _map, _flag or \
+         _register",
+        "value too large: 3 items (limit 2); split it across several keys",
+        "value too large: 41 bytes (limit 40); split it across several keys",
+        "map nesting too deep (limit 8)",
+        "counter overflow: the result exceeds 64 bits (current value 9223372036854775807)",
     ];
     assert_eq!(all, right);
     // An operation that reduces a value that is too large is accepted.

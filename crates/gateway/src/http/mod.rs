@@ -11,6 +11,7 @@
 mod authentication;
 pub(crate) mod dispatch;
 mod gateway;
+mod hints;
 mod http2;
 mod problem;
 pub(crate) mod request;

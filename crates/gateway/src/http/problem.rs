@@ -4,10 +4,11 @@ use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas};
+use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas, with_hint};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value as Json, json};
 
+use super::hints;
 use super::tags::{CONTEXT, NO_VALUE};
 use crate::shared::quotas::Exceeded;
 
@@ -48,51 +49,50 @@ kinds! {
     Malformed: BAD_REQUEST, "malformed", "Malformed request";
     BadParameter: BAD_REQUEST, "bad-parameter", "Bad query parameter";
     BadContext: BAD_REQUEST, "bad-context", "Bad context";
-    BadBody: BAD_REQUEST, "bad-body", "The body is incomplete";
+    BadBody: BAD_REQUEST, "bad-body", "Incomplete body";
     UnsupportedEncoding: UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
         "Content encoding not supported";
     Unauthenticated: UNAUTHORIZED, "unauthenticated", "No valid token";
     NotAllowed: FORBIDDEN, "not-allowed", "Not allowed";
-    ForeignOrigin: FORBIDDEN, "foreign-origin", "Foreign web page";
+    ForeignOrigin: FORBIDDEN, "foreign-origin", "Origin not allowed";
     WrongHost: MISDIRECTED_REQUEST, "wrong-host", "Unknown host name";
-    WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "wrong-media-type", "The body is not JSON";
+    WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "wrong-media-type", "Unsupported media type";
     TooManyRequests: TOO_MANY_REQUESTS, "too-many-requests", "Too many requests", retry 1;
-    RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable",
-        "The range is outside of the value";
+    RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable", "Range not satisfiable";
     Absent: NOT_FOUND, "absent", "No value";
     NoSuchRoute: NOT_FOUND, "no-such-route", "No such route";
     MethodNotAllowed: METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed";
-    BodyStalled: REQUEST_TIMEOUT, "body-stalled", "The body stalled";
+    BodyStalled: REQUEST_TIMEOUT, "body-stalled", "Request body timeout";
     TooManySiblings: CONFLICT, "too-many-siblings", "Too many siblings";
     TooLarge: PAYLOAD_TOO_LARGE, "too-large", "Value too large";
-    Impossible: UNPROCESSABLE_ENTITY, "impossible", "Impossible request";
+    Impossible: UNPROCESSABLE_ENTITY, "impossible", "Unprocessable request";
     NotYet: UNPROCESSABLE_ENTITY, "not-yet", "Not supported yet";
     Internal: INTERNAL_SERVER_ERROR, "internal", "Internal error";
-    Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Too few replicas can be reached", retry 1;
+    Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Quorum unavailable", retry 1;
     Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
-    Draining: SERVICE_UNAVAILABLE, "draining", "The node is shutting down", retry 1;
+    Draining: SERVICE_UNAVAILABLE, "draining", "Node shutting down", retry 1;
+    NodeRemoved: SERVICE_UNAVAILABLE, "node-removed", "Node removed", retry 1;
     // Some problems take longer to resolve. A failed disk, for example, needs an operator.
-    DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "The node's disk failed", retry 30;
-    WrongLayout: SERVICE_UNAVAILABLE, "wrong-layout", "Layouts differ", retry 1;
-    Corrupt: SERVICE_UNAVAILABLE, "corrupt", "A record is corrupt", retry 1;
-    Recovering: SERVICE_UNAVAILABLE, "recovering", "The replica may lack data", retry 1;
+    DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "Disk failed", retry 30;
+    WrongLayout: SERVICE_UNAVAILABLE, "wrong-layout", "Layout version mismatch", retry 1;
+    Corrupt: SERVICE_UNAVAILABLE, "corrupt", "Corrupt record", retry 1;
+    Recovering: SERVICE_UNAVAILABLE, "recovering", "Replica not ready", retry 1;
     NotReady: SERVICE_UNAVAILABLE, "not-ready", "Not ready", retry 1;
     BadProperties: BAD_REQUEST, "bad-properties", "Bad properties";
-    ConditionFailed: PRECONDITION_FAILED, "condition-failed", "The condition does not hold";
+    ConditionFailed: PRECONDITION_FAILED, "condition-failed", "Condition failed";
     Conflict: CONFLICT, "conflict", "Conflict";
-    Locked: LOCKED, "locked", "Another client holds the lock";
+    Locked: LOCKED, "locked", "Lock held by another client";
     LockNotHeld: CONFLICT, "lock-not-held", "Lock not held";
     NotFound: NOT_FOUND, "not-found", "Not found";
-    BucketChanged: SERVICE_UNAVAILABLE, "bucket-changed", "The bucket has just changed", retry 1;
-    DiskFull: INSUFFICIENT_STORAGE, "disk-full", "The disk is nearly full", retry 30;
-    HintsFull: SERVICE_UNAVAILABLE, "hints-full",
-        "Too many hints for an unreachable node", retry 30;
+    BucketChanged: SERVICE_UNAVAILABLE, "bucket-changed", "Bucket changed concurrently", retry 1;
+    DiskFull: INSUFFICIENT_STORAGE, "disk-full", "Disk nearly full", retry 30;
+    HintsFull: SERVICE_UNAVAILABLE, "hints-full", "Hint storage full", retry 30;
     SessionNotSatisfied: SERVICE_UNAVAILABLE, "session-not-satisfied",
-        "No reachable node has all that the session has seen", retry 1;
-    ReadFailed: SERVICE_UNAVAILABLE, "read-failed", "The disk could not be read", retry 1;
-    ClockOff: SERVICE_UNAVAILABLE, "clock-off", "The node's clock is wrong", retry 30;
-    NotBegun: SERVICE_UNAVAILABLE, "not-begun", "The batch ran out of time", retry 1;
-    QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Too few replicas answered in time", retry 1;
+        "Session guarantee not met", retry 1;
+    ReadFailed: SERVICE_UNAVAILABLE, "read-failed", "Disk read failed", retry 1;
+    ClockOff: SERVICE_UNAVAILABLE, "clock-off", "Clock not synchronized", retry 30;
+    NotBegun: SERVICE_UNAVAILABLE, "not-begun", "Batch deadline exceeded", retry 1;
+    QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Quorum timeout", retry 1;
 }
 
 /// One problem: its kind, a text that says what happened and what to do, and further members.
@@ -146,7 +146,7 @@ impl Problem {
     pub(crate) fn method_not_allowed(method: &str, allow: &'static str) -> Self {
         let mut problem = Problem::new(
             ProblemKind::MethodNotAllowed,
-            format!("{method} is not a method of this route; it has {allow}."),
+            format!("method {method} not allowed; use one of {allow}."),
         );
         problem.allow = Some(allow);
         problem
@@ -156,8 +156,7 @@ impl Problem {
     pub(crate) fn too_many_requests(credential: &str, exceeded: Exceeded) -> Self {
         let Exceeded { setting, wait } = exceeded;
         let detail = format!(
-            "The credential '{credential}' has exceeded its rate limit on this node ({setting}). \
-             Nothing was done."
+            "rate limit exceeded: credential '{credential}' on this node ({setting}); retry later."
         );
         let mut problem = Problem::new(ProblemKind::TooManyRequests, detail);
         problem.retry_after_s = Some(wait.as_secs_f64().ceil().max(1.0) as u32);
@@ -234,16 +233,18 @@ impl IntoResponse for Problem {
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
-        let detail = sentence(&refusal.to_string());
+        let detail = sentence(&with_hint(&refusal, hints::for_refusal(&refusal)));
         let problem = |kind| Problem::new(kind, detail.clone());
-        let advised = |kind, advice| Problem::new(kind, format!("{detail} {advice}"));
         match refusal {
             Refusal::Malformed(_) => problem(ProblemKind::Malformed),
             Refusal::BadContext(_) => problem(ProblemKind::BadContext),
             Refusal::TooLarge { size, limit } => problem(ProblemKind::TooLarge)
                 .with("size", size)
                 .with("limit", limit),
-            Refusal::Impossible(_) => problem(ProblemKind::Impossible),
+            Refusal::ChangeBlocked(_) if refusal.is_conflict() => problem(ProblemKind::Conflict),
+            Refusal::Impossible(_) | Refusal::BucketMismatch(_) | Refusal::ChangeBlocked(_) => {
+                problem(ProblemKind::Impossible)
+            }
             Refusal::TooManySiblings { count, limit } => problem(ProblemKind::TooManySiblings)
                 .with("count", count)
                 .with("limit", limit),
@@ -263,16 +264,13 @@ impl From<Refusal> for Problem {
                 .with("answered", 0),
             Refusal::Overloaded => problem(ProblemKind::Overloaded),
             Refusal::Draining => problem(ProblemKind::Draining),
-            Refusal::DiskFailed(_) => advised(ProblemKind::DiskFailed, "Ask another node."),
+            Refusal::NodeRemoved => problem(ProblemKind::NodeRemoved),
+            Refusal::DiskFailed(_) => problem(ProblemKind::DiskFailed),
             Refusal::WrongLayout { version } => {
-                advised(ProblemKind::WrongLayout, "Nothing was changed: try again.")
-                    .with("layout_version", version)
+                problem(ProblemKind::WrongLayout).with("layout_version", version)
             }
-            Refusal::Corrupt(_) => advised(
-                ProblemKind::Corrupt,
-                "Nothing was changed: try again, or ask another node.",
-            ),
-            Refusal::Recovering(_) => advised(ProblemKind::Recovering, "Nothing was changed."),
+            Refusal::Corrupt(_) => problem(ProblemKind::Corrupt),
+            Refusal::Recovering(_) => problem(ProblemKind::Recovering),
             Refusal::NotAllowed(_) => problem(ProblemKind::NotAllowed),
             Refusal::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
             Refusal::Conflict(_) => problem(ProblemKind::Conflict),
@@ -281,7 +279,7 @@ impl From<Refusal> for Problem {
             Refusal::DiskFull { .. } => problem(ProblemKind::DiskFull),
             Refusal::HintsFull { .. } => problem(ProblemKind::HintsFull),
             Refusal::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
-            Refusal::ReadFailed(_) => advised(ProblemKind::ReadFailed, "Nothing was changed."),
+            Refusal::ReadFailed(_) => problem(ProblemKind::ReadFailed),
             Refusal::ClockOff(_) => problem(ProblemKind::ClockOff),
         }
     }
@@ -289,10 +287,9 @@ impl From<Refusal> for Problem {
 
 impl From<QuorumTimeout> for Problem {
     fn from(timeout: QuorumTimeout) -> Self {
-        let advice = "It may still take effect later. In a bucket of kind register, it is safe to \
-                      repeat a put with the same context, though the first may remain as a \
-                      sibling.";
-        Problem::quorum_timeout(timeout, advice)
+        let hint = "in a register bucket, retry a put with the same Quorate-Context (this may add \
+                    a sibling)";
+        Problem::quorum_timeout(timeout, hint)
     }
 }
 
@@ -300,25 +297,22 @@ impl Problem {
     /// The problem for an operation on a CRDT that missed its quorum. The operation may have
     /// happened.
     pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
-        let advice = "It may still take effect later. If it only increments and has no ttl, send \
-                      it again with the same op_id and \"again\": true: it counts once.";
-        Problem::quorum_timeout(timeout, advice)
+        let hint = "retry an increment without ttl with the same op_id and \"again\": true, so \
+                    that it counts once";
+        Problem::quorum_timeout(timeout, hint)
     }
 
-    /// The problem for a missed quorum. `if_unknown` is the advice after an unknown outcome.
+    /// The problem for a missed quorum. `if_unknown` is the hint for an unknown outcome.
     pub(crate) fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
-        let advice = if timeout.may_have_written {
-            if_unknown
-        } else {
-            "Try again, allow more time with timeout=, or ask for fewer replicas."
-        };
-        let first = match timeout.cause() {
-            QuorumCause::DisksFull => " Delete something, make room, or add nodes.",
-            _ => "",
+        let hint = match timeout.cause() {
+            QuorumCause::DisksFull => timeout.default_hint(),
+            _ if timeout.may_have_written => Some(if_unknown),
+            QuorumCause::TimedOut => Some("retry with a longer ?timeout="),
+            _ => timeout.default_hint(),
         };
         Problem::new(
             ProblemKind::QuorumTimeout,
-            format!("{}{first} {advice}", sentence(&timeout.to_string())),
+            sentence(&with_hint(&timeout, hint)),
         )
         .with("needed", timeout.needed)
         .with("answered", timeout.answered)

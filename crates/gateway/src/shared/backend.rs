@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_access::{Credential, Denied};
-use quorate_protocol::{Answer, Flow, Header, Refusal, Request};
+use quorate_protocol::{Answer, Flow, Header, MissingResource, Refusal, Request};
 use quorate_ring::Layout;
 use serde::{Deserialize, Serialize};
 
@@ -69,8 +69,8 @@ pub trait Backend: Send + Sync + 'static {
     /// # Errors
     /// If the backend is not a node, or if the client may not read them.
     fn metrics(&self) -> Result<String, Refusal> {
-        let why = "there are no metrics here: ask a node";
-        Err(Refusal::NotFound(why.to_owned()))
+        let why = "metrics are not available on this endpoint; query a node";
+        Err(Refusal::NotFound(MissingResource::Other(why.to_owned())))
     }
 
     /// The credential that a bearer token belongs to.
@@ -104,7 +104,9 @@ pub struct Experiment {
 /// The refusal of a cluster that has no experiments.
 #[must_use]
 pub fn no_experiments() -> Refusal {
-    Refusal::NotFound("only a cluster of `quorate dev` has experiments".to_owned())
+    Refusal::NotFound(MissingResource::Other(
+        "experiments are available only in a `quorate dev` cluster".to_owned(),
+    ))
 }
 
 /// Decodes the layout that a node has sent.

@@ -246,7 +246,7 @@ async fn invalid_operations_are_refused_before_the_backend() {
         ("5", "increment"),
         (
             r#"{"increment": "5"}"#,
-            "increment: expected a whole number",
+            "increment: expected a signed 64-bit integer",
         ),
         (r#"{"incremnt": 5}"#, "incremnt"),
         (

@@ -110,10 +110,7 @@ async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
     frontend.store.script_after(2, lost);
 
     let replies = frontend.ask("SET k old\r\nQUIT\r\n").await;
-    assert!(
-        replies.starts_with("-ERR the outcome is unknown"),
-        "{replies}"
-    );
+    assert!(replies.starts_with("-ERR outcome unknown"), "{replies}");
     let calls = frontend.store.calls();
     assert_eq!(calls.iter().filter(|(_, sent)| sent.is_write()).count(), 1);
 }

@@ -56,7 +56,7 @@ impl Demand {
             if *attempts >= ATTEMPTS_MAX {
                 self.left.pop_front();
                 self.total.unfinished.push(format!(
-                    "the exchange of partition {} with {peer} was interrupted {ATTEMPTS_MAX} times",
+                    "exchange of partition {} with {peer} was interrupted {ATTEMPTS_MAX} times",
                     self.vnode.partition.0
                 ));
             }
@@ -78,7 +78,7 @@ impl AntiEntropy {
     pub(crate) fn on_demand(&mut self, cx: &mut NodeContext, waiter: Waiter, vnode: VnodeId) {
         let refusal = if !cx.config.maintenance {
             Some(Refusal::Impossible(
-                "this node makes no exchanges".to_owned(),
+                "anti-entropy is disabled on this node".to_owned(),
             ))
         } else if self.demands.len() >= DEMANDS_MAX {
             Some(Refusal::Overloaded)
@@ -131,7 +131,7 @@ impl AntiEntropy {
                     break;
                 }
                 demand.total.unfinished.push(format!(
-                    "{} has a replica of partition {} and is out of reach",
+                    "replica {} of partition {} is unreachable",
                     cx.name_of(node),
                     demand.vnode.partition.0
                 ));
@@ -175,7 +175,7 @@ impl AntiEntropy {
                 .is_some_and(|peer| peer.full.is_some());
             if is_full && cost.keys > 0 && cx.layouts.change().is_some() {
                 demand.total.unfinished.push(format!(
-                    "{name} may lack records of partition {}, because its disk is nearly full",
+                    "{name} may be missing records of partition {}: disk nearly full",
                     exchange.vnode.partition.0
                 ));
             }

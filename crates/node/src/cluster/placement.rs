@@ -333,8 +333,8 @@ impl Placement {
     pub(crate) fn check_readable(&self, bucket: &str) -> Result<(), Refusal> {
         if self.coverage == Coverage::NoReplicas {
             return Err(Refusal::NoReplicas(format!(
-                "bucket '{bucket}' has no replicas, because the cluster has no node in its regions \
-                 ({}): add a node there, alter its replica set, or drop the bucket",
+                "bucket '{bucket}' has no replicas: the cluster has no node in its regions ({}); \
+                 add a node there or alter its replica set",
                 self.regions_text()
             )));
         }
@@ -346,8 +346,8 @@ impl Placement {
     pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Refusal> {
         if self.coverage == Coverage::LastRegionRetiring {
             return Err(Refusal::NoReplicas(format!(
-                "bucket '{bucket}' accepts no writes, because the new layout has no node in its \
-                 regions ({}): see `quorate cluster progress`",
+                "bucket '{bucket}' is read-only: the new layout has no node in its regions ({}); \
+                 add a node there or alter its replica set",
                 self.regions_text()
             )));
         }

@@ -134,12 +134,12 @@ impl QuorumSpec {
             Quorum::Count(0) if may_be_zero => Vec::new(),
             Quorum::Count(0) => {
                 return Err(Refusal::Impossible(format!(
-                    "{name}=0 waits for no replica: {name} must be at least 1"
+                    "invalid quorum {name}=0: must be at least 1"
                 )));
             }
             Quorum::Count(count) if usize::from(count) > replicas.len() => {
                 return Err(Refusal::Impossible(format!(
-                    "{name}={count} can never be met: this key has {} replicas",
+                    "invalid quorum {name}={count}: the key has only {} replicas",
                     replicas.len()
                 )));
             }

@@ -9,7 +9,7 @@ pub(crate) fn ttl(ms: u64) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Impossible(format!(
-        "ttl={} is not possible: a value lives for at least 1s and at most 10 years (3650d)",
+        "invalid ttl {}: must be between 1s and 10 years (3650d)",
         ttl_text(ms)
     )))
 }

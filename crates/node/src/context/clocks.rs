@@ -83,12 +83,11 @@ impl NodeContext {
         match self.clock_state() {
             ClockState::Unknown | ClockState::Right => None,
             ClockState::Unchecked => Some(format!(
-                "{name} has not been able to compare its clock with that of another node since \
-                 it started"
+                "{name} has not compared its clock with a peer since startup"
             )),
             ClockState::OutvotedBeforeRestart => Some(format!(
-                "{name}'s clock disagreed with those of most nodes before its restart, and it has \
-                 to reach them to compare it again"
+                "{name}'s clock disagreed with the majority before its restart and has not been \
+                 checked since"
             )),
             ClockState::Off(ahead_ms) => {
                 let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
@@ -106,18 +105,18 @@ impl NodeContext {
             if disagreeing_peers.iter().all(|node| self.is_up(*node)) {
                 return "the clocks of the other nodes".to_owned();
             }
-            return "the clocks of the other nodes, including some that are down now".to_owned();
+            return "the clocks of the other nodes, some of which are down".to_owned();
         }
         let regions =
             BTreeSet::from_iter(disagreeing_peers.iter().map(|node| self.region_of(*node)));
         match disagreeing_peers {
-            [] => "the time that the other nodes have last confirmed".to_owned(),
+            [] => "the last time confirmed by its peers".to_owned(),
             [other] => format!(
-                "that of {}, the only other that it can compare, so that either may be wrong",
+                "that of {}, its only reference, so either may be wrong",
                 self.name_of(*other)
             ),
             _ if regions.contains(self.region_of(self.config.me)) => {
-                "the clocks of at least half of the nodes that are up".to_owned()
+                "the clocks of at least half of the live nodes".to_owned()
             }
             _ => format!(
                 "the clocks in region {}, and neither side has a majority",

@@ -52,9 +52,9 @@ impl NodeContext {
         self.replica.check(Permission::ProposeInVnode, vnode)?;
         let backoff = self.proposer_backoffs.get(&vnode);
         let why = if backoff.is_some_and(|(until, _)| *until > self.now) {
-            "a replica out of its reach has taken over the key"
+            "an unreachable replica has taken ownership of the key"
         } else if self.clock_state() == ClockState::Unknown {
-            "it has just started, and does not know the time yet"
+            "clock not yet initialized"
         } else {
             return self.check_clock();
         };
@@ -179,7 +179,7 @@ impl NodeContext {
             let mut changes = entry.changes.clone();
             changes.retain(|change| !self.buckets.is_over(change.bucket, vnode.set));
             if !changes.iter().all(|c| self.buckets.is_named(c.bucket)) {
-                let why = "it has not heard of a bucket in the log yet";
+                let why = "the consensus log references an unknown bucket";
                 return Err(Refusal::Recovering(why.to_owned()));
             }
             self.replica.merge_chosen(&Merge {

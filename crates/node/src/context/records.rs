@@ -145,13 +145,12 @@ impl NodeContext {
         };
         if expires_ms <= now_ms {
             return Err(Refusal::Impossible(
-                "the value has expired already: its expiry time is past".to_owned(),
+                "invalid expiry time: the value has already expired".to_owned(),
             ));
         }
         if expires_ms > most {
             return Err(Refusal::Impossible(
-                "the value's expiry time is more than 10 years away: store it without one"
-                    .to_owned(),
+                "invalid expiry time: more than 10 years in the future".to_owned(),
             ));
         }
         Ok(Some(expires_ms))

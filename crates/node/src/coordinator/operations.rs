@@ -40,7 +40,7 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
         *named += operation.named();
         if *named > NAMED_MAX {
             Err(Refusal::Impossible(format!(
-                "the request names more than {NAMED_MAX} elements and fields: send several"
+                "too many elements and fields (limit {NAMED_MAX}); split the request"
             )))
         } else {
             Ok(operation)
@@ -59,7 +59,7 @@ pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<ReadPurpose, Refu
     let read_only = |operation: Operation| match operation.into_command() {
         Some(command) if command.only_reads() => Ok(command),
         _ => Err(Refusal::Malformed(
-            "the commands of a get must only read".to_owned(),
+            "a get accepts only read-only commands".to_owned(),
         )),
     };
     let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);

@@ -88,7 +88,7 @@ impl Coordinator {
                 .map(|state| state.request_cx.reply_to)
             {
                 Some(ReplyTo::Node(..)) => {
-                    let refusal = Refusal::ReadFailed("reads of the disk hang".to_owned());
+                    let refusal = Refusal::ReadFailed("disk reads are stalled".to_owned());
                     self.finish(cx, id, Answer::Refused(refusal));
                 }
                 _ => {

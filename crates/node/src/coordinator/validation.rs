@@ -137,11 +137,11 @@ fn is_system_bucket(bucket: &str) -> bool {
 pub(crate) fn bucket_name(bucket: &str) -> Result<(), Refusal> {
     let bucket = Superseded::bucket_of(bucket);
     if bucket.is_empty() {
-        return Err(Refusal::Malformed("the bucket's name is empty".to_owned()));
+        return Err(Refusal::Malformed("bucket name is empty".to_owned()));
     }
     if bucket.len() > BUCKET_BYTES_MAX {
         return Err(Refusal::Impossible(format!(
-            "the bucket's name has {} bytes, and the limit is {BUCKET_BYTES_MAX}",
+            "bucket name too long: {} bytes (limit {BUCKET_BYTES_MAX})",
             bucket.len()
         )));
     }
@@ -163,16 +163,15 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Refusal
                 Ok(())
             }
             _ => Err(Refusal::NotAllowed(format!(
-                "'{name}' is a superseded generation: it can only be listed, exported and dropped"
+                "'{name}' is a superseded generation: only list, export and drop are supported"
             ))),
         };
     }
     let mut reserved = request.buckets().filter(|b| b.starts_with(RESERVED_PREFIX));
     match reserved.next() {
         Some(bucket) if !header.is_command => Err(Refusal::NotAllowed(format!(
-            "bucket '{bucket}' is the cluster's own, like all whose names begin with \
-                 '{RESERVED_PREFIX}': use another name, or \
-                 `quorate cluster` to change the layout"
+            "bucket name '{bucket}' is reserved: the prefix '{RESERVED_PREFIX}' is for system \
+             buckets; use another name"
         ))),
         _ => Ok(()),
     }
@@ -183,12 +182,12 @@ pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Refusal> {
     bucket_name(bucket)?;
     if key.is_empty() {
         return Err(Refusal::Malformed(
-            "the key is empty: a key has 1 to 1,024 bytes".to_owned(),
+            "key is empty: must be 1 to 1,024 bytes".to_owned(),
         ));
     }
     if key.len() > KEY_BYTES_MAX {
         return Err(Refusal::Impossible(format!(
-            "the key has {} bytes, and the limit is {KEY_BYTES_MAX}",
+            "key too long: {} bytes (limit {KEY_BYTES_MAX})",
             key.len()
         )));
     }
@@ -200,7 +199,7 @@ pub(crate) fn list(list: &List) -> Result<(), Refusal> {
     bucket_name(&list.bucket)?;
     if list.limit == 0 || list.limit > LIST_KEYS_MAX {
         return Err(Refusal::Impossible(format!(
-            "limit={} is out of range: it must be from 1 to {LIST_KEYS_MAX}",
+            "invalid limit {}: must be from 1 to {LIST_KEYS_MAX}",
             list.limit
         )));
     }
@@ -213,7 +212,7 @@ pub(crate) fn list(list: &List) -> Result<(), Refusal> {
     ] {
         if bytes > KEY_BYTES_MAX {
             return Err(Refusal::Impossible(format!(
-                "{name} has {bytes} bytes, and no key has more than {KEY_BYTES_MAX}"
+                "{name} too long: {bytes} bytes (limit {KEY_BYTES_MAX})"
             )));
         }
     }
@@ -225,7 +224,7 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Refusal> {
     let count = write.keys.len();
     if !(1..=WRITE_KEYS_MAX).contains(&count) {
         return Err(Refusal::Impossible(format!(
-            "the write has {count} keys: give 1 to {WRITE_KEYS_MAX}"
+            "invalid batch size: {count} keys (must be 1 to {WRITE_KEYS_MAX})"
         )));
     }
     for key in &write.keys {
@@ -258,7 +257,8 @@ fn check_lock_request(header: &Header, write: &Write) -> Result<(), Refusal> {
     if is_plain && write.keys.len() == 1 && write.options == Options::default() {
         return Ok(());
     }
-    let why = "a lock operation takes no other keys, options, context, condition or session";
+    let why = "invalid lock request: additional keys, options, contexts, conditions and sessions \
+               are not supported";
     Err(Refusal::Malformed(why.to_owned()))
 }
 
@@ -267,7 +267,7 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
         Action::Put(values) => {
             if !(1..=PUT_VALUES_MAX).contains(&values.len()) {
                 return Err(Refusal::Malformed(format!(
-                    "the request stores {} values under one key: give 1 to {PUT_VALUES_MAX}",
+                    "invalid value count: {} values for one key (must be 1 to {PUT_VALUES_MAX})",
                     values.len()
                 )));
             }
@@ -316,12 +316,12 @@ fn value(value: &Value, limits: &Limits) -> Result<(), Refusal> {
     // The number of pairs is limited too, because even an empty pair takes memory and time.
     if value.meta.len() > META_PAIRS_MAX {
         return Err(Refusal::Impossible(format!(
-            "the value has {} pairs of metadata, and the limit is {META_PAIRS_MAX}",
+            "too many metadata entries: {} (limit {META_PAIRS_MAX})",
             value.meta.len()
         )));
     }
     if value.meta.iter().any(|(name, _)| name.is_empty()) {
-        let why = "a name in the metadata is empty: give it one, or leave the pair out";
+        let why = "metadata name is empty";
         return Err(Refusal::Malformed(why.to_owned()));
     }
     let meta: usize = value.meta.iter().map(|(k, v)| k.len() + v.len()).sum();
@@ -343,7 +343,7 @@ pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Refu
             let asked = Duration::from_millis(u64::from(ms));
             if asked > limits.timeout_max {
                 return Err(Refusal::Malformed(format!(
-                    "timeout={}s is longer than the limit of {}s",
+                    "timeout too long: {}s (limit {}s)",
                     asked.as_secs(),
                     limits.timeout_max.as_secs()
                 )));

@@ -26,8 +26,8 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, Ballot, Coverage, LayoutReply, LayoutRequest, Message, ProposedLayout,
-    QuorumTimeout, Refusal, ReplicaRequest, RequestId, Voter, last_region_text,
+    Answer, ApplyLayout, Ballot, ChangeBlocker, Coverage, LayoutReply, LayoutRequest, Message,
+    ProposedLayout, QuorumTimeout, Refusal, ReplicaRequest, RequestId, Voter, last_region_text,
 };
 use quorate_ring::{Layout, Losses, NodeId};
 
@@ -240,13 +240,15 @@ impl Proposer {
             return self.without_quorum(QuorumFailure::Unreachable);
         }
         let names = Vec::from_iter(self.unrecovered.iter().map(|node| cx.name_of(*node)));
-        Answer::Refused(Refusal::Conflict(format!(
-            "too few nodes can vote on the layout: {} required; {} may have lost state and cannot \
-             vote until the other nodes have responded. Start all nodes, or remove permanently \
-             lost ones with --dead and --accept-loss, which may discard an earlier layout change",
-            self.needed,
-            names.join(", ")
-        )))
+        Answer::Refused(Refusal::blocked(
+            ChangeBlocker::MissingVoters,
+            format!(
+                "layout quorum unavailable: {} votes required; {} may have lost state and cannot \
+                 vote until the other nodes have responded",
+                self.needed,
+                names.join(", ")
+            ),
+        ))
     }
 
     /// The answer if the vote has failed. Its outcome is unknown, because some nodes may have
@@ -315,12 +317,14 @@ impl Membership {
         let newest = known.newest();
         let version = newest.version();
         if apply.version != version + 1 {
-            return Err(Refusal::Conflict(format!(
-                "the latest layout has version {version}, so the next has {}, and not {}: look at \
-                 it again",
-                version + 1,
-                apply.version
-            )));
+            return Err(Refusal::blocked(
+                ChangeBlocker::StaleLayout,
+                format!(
+                    "layout version conflict: latest is {version}, expected {}, got {}",
+                    version + 1,
+                    apply.version
+                ),
+            ));
         }
         // The limit does not apply to a change that ends a stall: it declares nodes dead, or it
         // keeps the last region of a bucket.
@@ -330,10 +334,10 @@ impl Membership {
                 .names_with(Coverage::LastRegionRetiring)
                 .is_empty();
         if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
-            return Err(Refusal::Conflict(format!(
-                "{CHANGES_MAX} layout changes are in progress, and each of them replaced the one \
-                 before: wait until they are complete"
-            )));
+            return Err(Refusal::blocked(
+                ChangeBlocker::ChangeInProgress,
+                format!("too many layout changes in progress (limit {CHANGES_MAX})"),
+            ));
         }
         let layout = match apply.level {
             None => self.next_layout(LayoutJob::new(newest, apply)),
@@ -349,14 +353,13 @@ impl Membership {
         let dead = apply.dead.clone();
         if let Some(node) = dead.iter().find(|n| known.node(**n).is_none()) {
             return Err(Refusal::Impossible(format!(
-                "node {node} is not in the layout, so it cannot be declared dead"
+                "cannot declare node {node} dead: not in the layout"
             )));
         }
         let is_gone = |n: &NodeId| dead.contains(n) || known.is_dead(*n);
         if let Some(node) = layout.nodes().iter().find(|n| is_gone(&n.id)) {
             return Err(Refusal::Impossible(format!(
-                "node {} cannot be dead and in the new layout: once the change is complete, it may \
-                 join again",
+                "dead node {} cannot be in the new layout; add it again after the change completes",
                 node.id
             )));
         }
@@ -370,18 +373,18 @@ impl Membership {
         let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
         if acceptors == 0 {
             return Err(Refusal::Impossible(
-                "no node of the layout would be left, and all its data would be lost: create a new \
-                 cluster"
-                    .to_owned(),
+                "cannot remove every node: all data would be lost; create a new cluster".to_owned(),
             ));
         }
         let left = proposer.previous_nodes.difference(&apply.dead).count();
         if left <= all / 2 && !apply.accept_loss {
-            return Err(Refusal::Impossible(format!(
-                "{left} of {all} nodes would be left, which is no majority: the others may have \
-                 chosen another layout. If they are permanently lost, accept the loss with \
-                 --accept-loss"
-            )));
+            return Err(Refusal::blocked(
+                ChangeBlocker::DataLoss,
+                format!(
+                    "no majority would remain: {left} of {all} nodes, so the others may have \
+                     chosen a different layout"
+                ),
+            ));
         }
         Ok(proposer)
     }
@@ -396,7 +399,7 @@ impl Membership {
     ) -> Result<(), Refusal> {
         if dead.contains(&cx.config.me) {
             return Err(Refusal::Impossible(format!(
-                "{} answers this request, so it is not permanently lost",
+                "cannot declare {} dead: it is serving this request",
                 cx.name_of(cx.config.me)
             )));
         }
@@ -424,12 +427,13 @@ impl Membership {
             return Ok(());
         }
         let loses = |of: &Placement| known.writing().any(|l| !of.losses(l, &gone).is_none());
-        Err(Refusal::Impossible(format!(
-            "acknowledged writes may be lost with these nodes: {most}. Affected buckets include \
-             '{}'. Bring some of the nodes back. If they are permanently lost, accept the loss \
-             with --accept-loss",
-            cx.buckets.names_where(loses).join("', '")
-        )))
+        Err(Refusal::blocked(
+            ChangeBlocker::DataLoss,
+            format!(
+                "acknowledged writes may be lost: {most} (affected buckets include '{}')",
+                cx.buckets.names_where(loses).join("', '")
+            ),
+        ))
     }
 
     /// Checks that a layout takes the last region of no bucket, unless the nodes there are dead.
@@ -449,16 +453,20 @@ impl Membership {
             return Err(Refusal::Impossible(last_region_text(buckets)));
         }
         if !buckets.is_empty() && !is_overridden {
-            return Err(Refusal::Impossible(format!(
-                "{}. `quorate cluster apply --override-buckets --accept-loss` drops them",
-                last_region_text(buckets)
-            )));
+            return Err(Refusal::blocked(
+                ChangeBlocker::LastRegion,
+                format!(
+                    "buckets would lose all replicas: the new layout has no node in the regions of \
+                     '{}'",
+                    buckets.join("', '")
+                ),
+            ));
         }
         let then = Layouts::only(wanted.layout.clone());
         if self.is_cleaning_up_for(cx, &then) {
             return Err(Refusal::Conflict(
-                "this node is still deleting data that an earlier layout change moved to other \
-                 nodes, and the new layout would give some of it back: try again in a moment"
+                "cleanup in progress: the new layout assigns partitions that this node is still \
+                 deleting; retry later"
                     .to_owned(),
             ));
         }
@@ -538,8 +546,8 @@ impl Membership {
                 let level = proposer.wanted.layout.level();
                 if newest_level < level {
                     let refused = Refusal::Conflict(format!(
-                        "{} runs a version that does not know level {level}: install the latest \
-                         one there, restart the node, and repeat the command",
+                        "unsupported feature level: {} does not support level {level}; upgrade \
+                         that node first",
                         cx.name_of(from)
                     ));
                     return self.end_proposal(id, Answer::Refused(refused));
@@ -700,20 +708,19 @@ fn check_upgrade(
     let latest = known.newest();
     if level <= latest.level() {
         return Err(Refusal::Conflict(format!(
-            "the cluster has level {} already, and its level never falls",
+            "cluster is already at feature level {}, which cannot be lowered",
             latest.level()
         )));
     }
     if level > newest(cx.config.levels) {
         return Err(Refusal::Impossible(format!(
-            "{} runs a version that does not know level {level}",
+            "unsupported feature level: {} does not support level {level}; upgrade that node first",
             cx.name_of(cx.config.me)
         )));
     }
     if apply.nodes != latest.nodes() || !apply.dead.is_empty() || !apply.alterations.is_empty() {
         return Err(Refusal::Impossible(
-            "a layout that raises the level must keep the same nodes and the same replication"
-                .to_owned(),
+            "a feature level upgrade cannot change nodes or replication".to_owned(),
         ));
     }
     Ok(())
@@ -721,10 +728,10 @@ fn check_upgrade(
 
 /// The answer if another layout was chosen.
 fn overtaken(version: u64) -> Answer {
-    Answer::Refused(Refusal::Conflict(format!(
-        "another layout of version {version} was applied meanwhile: look at it, and apply again on \
-         top of it"
-    )))
+    Answer::Refused(Refusal::blocked(
+        ChangeBlocker::StaleLayout,
+        format!("layout version conflict: version {version} was applied concurrently"),
+    ))
 }
 
 #[cfg(test)]

@@ -259,7 +259,7 @@ impl Node {
     pub(crate) fn on_maintenance_asked(&mut self, waiter: Waiter, asked: MaintenanceRequest) {
         let reply = match asked {
             _ if self.anti_entropy.refuses(&self.cx, &asked) => Err(Refusal::Recovering(
-                "it is copying the partition from another replica".to_owned(),
+                "streaming the partition from another replica".to_owned(),
             )),
             MaintenanceRequest::CommitReport(report) => {
                 let Waiter::Peer(from, _) = waiter else {

@@ -98,9 +98,7 @@ impl Node {
                 return self.cx.refuse_wrong_layout(from, id);
             }
             let refused = ReplicaReply::Refused(Refusal::Malformed(
-                "this node is not a replica of that partition for that replica set, or the \
-                 request is about hints that this node does not store"
-                    .to_owned(),
+                "node is not a replica of the partition and stores no hints for it".to_owned(),
             ));
             self.cx.send(from, Message::Reply(id, refused));
             return;

@@ -40,11 +40,11 @@ impl Node {
                 Ok(())
             }
             Request::Notify(_) => {
-                let why = "the driver of this node keeps no notifications";
+                let why = "notifications are not supported by this node";
                 Err(Refusal::Impossible(why.to_owned()))
             }
             Request::Revocations | Request::Revoke(_) => {
-                let why = "the driver of this node keeps no revocations";
+                let why = "revocations are not supported by this node";
                 Err(Refusal::Impossible(why.to_owned()))
             }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),

@@ -315,12 +315,9 @@ impl<W> Replica<W> {
                 Err(error) => return Err(unreadable(&error)),
             };
         }
-        vnode.dots_mut().ok_or_else(|| {
-            Refusal::Recovering(
-                "its list of the writes that it has seen is corrupt, and is being rebuilt"
-                    .to_owned(),
-            )
-        })
+        vnode
+            .dots_mut()
+            .ok_or_else(|| Refusal::Recovering("rebuilding a corrupt dot clock".to_owned()))
     }
 
     /// Adds the rows of a vnode's dots that have changed to `batch`.

@@ -82,7 +82,7 @@ impl BatchSize {
             return Ok(());
         };
         Err(Refusal::Impossible(format!(
-            "the keys of the batch have more than {limit} together: divide the batch"
+            "batch too large: its keys hold more than {limit}; split the batch"
         )))
     }
 }

@@ -33,7 +33,7 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
         for at in 0..4 {
             let refusal = c.refused(at, request.clone());
             assert_matches!(refusal, Refusal::NotAllowed(_));
-            assert_says(&refusal, "the cluster's own");
+            assert_says(&refusal, "is reserved");
         }
     }
     for at in 0..4 {
@@ -97,7 +97,7 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
     assert_matches!(last, Answer::Bucket(_));
     let refused = create(&mut c, "junk-b", &["junk*"]);
     let words = refused.refusal().to_string();
-    assert_says(&words, "limited to the buckets junk*");
+    assert_says(&words, "(buckets junk*)");
     assert_says(&words, "such as 'junk-1'");
     // The limits of a token and of its gateway both apply.
     for credentials in [["junk*", "junk-b"], ["junk-b", "junk*"], ["junk*", ""]] {
@@ -158,7 +158,7 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
     let create = |name| bucket(name, BucketAction::Create(PropertyChanges::default()));
     let words = c.refused(0, create("new"));
-    assert_says(&words, "names can be used again, such as 'junk-0'");
+    assert_says(&words, "dropped names, such as 'junk-0'");
     assert_matches!(c.call(0, create("junk-0")), Answer::Bucket(_));
     // If all buckets are in use, the error suggests key prefixes instead.
     let used = |i: usize| BucketEntry {
@@ -167,5 +167,5 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
         ..dropped(i)
     };
     learn(&mut c, (0..BUCKETS_MAX).map(used));
-    assert_says(&c.refused(0, create("new")), "tell keys apart by a prefix");
+    assert_says(&c.refused(0, create("new")), "use key prefixes");
 }

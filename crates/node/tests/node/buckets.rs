@@ -2,7 +2,8 @@
 
 use quorate_node::Input;
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, List, PropertyChanges, Quorum, Refusal, Request,
+    Answer, BucketAction, BucketKind, ChangeBlocker, List, PropertyChanges, Quorum, Refusal,
+    Request,
 };
 use quorate_storage::Family;
 
@@ -70,9 +71,9 @@ fn invalid_bucket_changes_are_refused_and_change_nothing() {
     }
     let elsewhere = properties(|p| p.regions = Some(vec!["mars".to_owned()]));
     let moved = c.call(2, update(elsewhere.clone()));
-    assert_says(&moved.why(Refusal::Conflict), "replica set 'default'");
+    assert_says(&moved.why(Refusal::Conflict), "belongs to 'default'");
     let wide = properties(|p| p.n = Some(4));
-    for (changes, says) in [(elsewhere, "no region 'mars'"), (wide, "n=4")] {
+    for (changes, says) in [(elsewhere, "unknown region 'mars'"), (wide, "n=4")] {
         let request = bucket("other", BucketAction::Create(changes));
         assert_says(&c.call(0, request).why(Refusal::Impossible), says);
     }
@@ -396,7 +397,8 @@ fn a_new_replica_set_needs_an_empty_bucket() {
     // A single key on any node is enough. This one is not on the node that receives the request.
     let key = c.key_not_on(3);
     c.store(0, put(&key, "v").in_bucket("full"));
-    assert_matches!(c.call_and_wait(3, full).refusal(), Refusal::Conflict(_));
+    let inherited = ChangeBlocker::InheritedReplication("default".to_owned());
+    assert_eq!(c.call_and_wait(3, full).blocker(), inherited);
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn refused(c: &mut Cluster, at: usize, request: Request, fault: &str) {
     assert_matches!(refusal, Refusal::ClockOff(_));
     assert!(refusal.may_succeed_elsewhere());
     assert_says(&refusal, fault);
-    assert_says(&refusal, "NTP");
+    assert_eq!(refusal.default_hint(), Some("check NTP"));
 }
 
 #[test]
@@ -113,9 +113,9 @@ fn two_nodes_with_different_clocks_both_refuse_lww_writes() {
     let mut c = with_compared_clocks(2, BucketKind::Lww);
     c.set_clock(1, YEAR_MS);
     c.quietly(|c| c.run_for(2 * SECOND));
-    let fault = "behind that of n1, the only other";
+    let fault = "behind that of n1, its only reference";
     refused(&mut c, 0, put(KEY, "v"), fault);
-    let fault = "ahead of that of n0, the only other";
+    let fault = "ahead of that of n0, its only reference";
     refused(&mut c, 1, put(KEY, "v"), fault);
 }
 
@@ -125,7 +125,7 @@ fn lww_writes_are_refused_until_clocks_were_compared() {
     c.disconnect(2);
     c.restart(2, usize::MAX);
     c.set_clock(2, YEAR_MS);
-    refused(&mut c, 2, put(KEY, "v").with(w(1)), "compare its clock");
+    refused(&mut c, 2, put(KEY, "v").with(w(1)), "compared its clock");
     c.reconnect(2);
     c.settle();
     refused(&mut c, 2, put(KEY, "v").with(w(1)), "365d ahead");

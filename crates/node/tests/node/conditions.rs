@@ -31,7 +31,10 @@ fn if_absent_creates_once() {
         let mut c = Cluster::of(3);
         c.store(coordinator, if_absent(put("k", "first")));
         let why = failed(&c.call((coordinator + 1) % 3, if_absent(put("k", "second"))));
-        assert!(why.contains("not absent") && why.contains(":1"), "{why}");
+        assert!(
+            why.contains("already exists") && why.contains(":1"),
+            "{why}"
+        );
         assert_eq!(c.read_all("k"), ["first"]);
         // After a delete, the key is absent again.
         c.store(0, delete("k"));
@@ -44,14 +47,17 @@ fn if_absent_creates_once() {
 fn if_present_replaces_all_values_and_creates_none() {
     let mut c = Cluster::of(3);
     let nothing = c.call(0, if_present(put("k", "v")));
-    assert_says(&failed(&nothing), "has no value");
+    assert_says(&failed(&nothing), "does not exist");
     for value in ["one", "two"] {
         c.store(0, put("k", value));
     }
     c.store(1, if_present(put("k", "all")));
     assert_eq!(c.read_all("k"), ["all"]);
     c.change(2, if_present(delete("k")));
-    assert_says(&failed(&c.call(2, if_present(delete("k")))), "has no value");
+    assert_says(
+        &failed(&c.call(2, if_present(delete("k")))),
+        "does not exist",
+    );
 }
 
 #[test]
@@ -65,7 +71,7 @@ fn a_condition_on_a_dot_replaces_only_that_value() {
     // After the value was replaced, the condition fails for puts and for deletes.
     for stale in [put("k", "third"), delete("k")] {
         let why = failed(&c.call(0, if_dots(stale, &first)));
-        assert_says(&why, "does not name");
+        assert_says(&why, "version mismatch");
     }
     assert_eq!(c.read_all("k"), ["second"]);
 
@@ -74,12 +80,15 @@ fn a_condition_on_a_dot_replaces_only_that_value() {
     let both = c.call(1, get("k").with(r(3))).dots();
     assert_eq!(both.len(), 2);
     let why = failed(&c.call(0, if_dots(put("k", "third"), &both)));
-    assert!(why.contains("2 values") && why.contains(&both[1]), "{why}");
+    assert!(
+        why.contains("2 siblings") && why.contains(&both[1]),
+        "{why}"
+    );
 
     // The condition also fails if the value was deleted.
     c.store(0, delete("k"));
     let gone = c.call(0, if_dots(delete("k"), &both));
-    assert_says(&failed(&gone), "no value any more");
+    assert_says(&failed(&gone), "no longer exists");
     assert!(c.read_all("k").is_empty());
 }
 
@@ -92,7 +101,7 @@ fn a_stale_replica_does_not_make_a_condition_hold() {
         c.store_record((coordinator + 1) % 3, "k", &record_with(&[(d, "v")], &[]));
         c.store_record((coordinator + 2) % 3, "k", &record_with(&[(d, "v")], &[]));
         let create = c.call(coordinator, if_absent(put("k", "mine")));
-        assert_says(&failed(&create), "not absent");
+        assert_says(&failed(&create), "already exists");
         c.store(coordinator, if_dots(put("k", "mine"), &[d.to_string()]));
         assert_eq!(c.read_all("k"), ["mine"]);
     }
@@ -199,7 +208,7 @@ fn a_forwarded_write_is_not_retried_if_its_condition_fails() {
     let key = c.key_not_on(0);
     c.store(0, put(&key, "there").with(w(3)));
     let create = c.call(0, if_absent(put(&key, "mine")));
-    assert_says(&failed(&create), "not absent");
+    assert_says(&failed(&create), "already exists");
     let replace = if_dots(put(&key, "mine"), &c.call(0, get(&key)).dots());
     c.store(0, replace);
 }
@@ -232,7 +241,7 @@ fn a_condition_is_checked_again_in_a_new_generation() {
     let (answer, explanation) = c.call(first, replace.clone().explained()).explained();
     assert_matches!(answer.refusal(), Refusal::BucketChanged(_));
     assert!(explanation.replicas.iter().any(|r| !r.steps.is_empty()));
-    assert_says(&failed(&c.call(first, replace)), "no value any more");
+    assert_says(&failed(&c.call(first, replace)), "no longer exists");
     assert!(c.read_all("k").is_empty());
     c.store(first, if_absent(put("k", "new")));
     assert_eq!(c.read_all("k"), ["new"]);
@@ -354,7 +363,7 @@ fn a_write_that_changes_nothing_creates_no_bucket() {
     let mut c = Cluster::of(3);
     let of_unknown = |request: Request| request.in_bucket("unknown");
     let named = if_dots(put("k", "v"), &["a1b2c3d4:1".to_owned()]);
-    assert_says(&failed(&c.call(0, of_unknown(named))), "no value any more");
+    assert_says(&failed(&c.call(0, of_unknown(named))), "no longer exists");
     c.change(1, of_unknown(if_absent(delete("k"))));
     c.change(2, of_unknown(delete("k").keeping_all()));
     for node in &c.nodes {

@@ -120,11 +120,14 @@ fn requests_must_match_the_kind_of_the_bucket() {
     let put_in_counters = why(put(KEY, "v"));
     assert_says(&put_in_counters, "kind counter");
     let why = why(elements(&["a"], &[]));
-    assert_says(&why, "changed by increment");
+    assert_says(&why, "wrong bucket kind");
 
     let mut c = Cluster::of(3);
     let caller = c.ask(0, increment(1));
     let why = c.answer(caller).why(Refusal::Impossible);
+    assert_says(&why, "was not created: the operation requires kind counter");
+    c.store(0, put(KEY, "v"));
+    let why = c.call(0, increment(1)).why(Refusal::Impossible);
     assert_says(&why, "kind register");
 }
 

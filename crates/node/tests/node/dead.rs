@@ -1,6 +1,6 @@
 //! Nodes that are permanently lost: during a layout change, or so many that no majority is left.
 
-use quorate_protocol::{Answer, MaintenanceRequest, Message, Refusal};
+use quorate_protocol::{Answer, ChangeBlocker, MaintenanceRequest, Message, Refusal};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -211,14 +211,14 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
             vec![b],
             "no majority of the replicas is left",
         ),
-        (3, without(&[a, asked]), vec![asked], "answers this"),
+        (3, without(&[a, asked]), vec![asked], "serving this"),
         (3, without(&[a]), vec![9], "not in the layout"),
-        (3, without(&[a]), vec![b], "cannot be dead and in"),
-        (3, without(&[]), vec![], "cannot be dead and in"),
-        (2, without(&[a]), vec![], "look at it again"),
+        (3, without(&[a]), vec![b], "cannot be in the new layout"),
+        (3, without(&[]), vec![], "cannot be in the new layout"),
+        (2, without(&[a]), vec![], "version conflict"),
     ] {
         let told = c.refused(asked, layout_of(version, nodes, &dead));
-        assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
+        assert!(told.is_impossible() || told.is_conflict(), "{told:?}");
         assert_says(&told, why);
     }
     assert!(all_know(&c, &[asked], 1, Some(2)));
@@ -235,8 +235,7 @@ fn all_new_nodes_die_during_the_layout_change() {
     c.run_without(SECOND, is_exchange);
     (3..6).for_each(|node| c.disconnect(node));
     let told = c.refused(0, layout_of(3, old, &[3, 4, 5]));
-    assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
-    assert_says(&told, "--accept-loss");
+    assert_matches!(&told, Refusal::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss);
     assert_eq!(shown(&mut c, &old, KEY), ["v"]);
     c.apply(0, layout_of(3, old, &[3, 4, 5]).accepting_loss());
     add(&mut c, 1, KEY, "w");
@@ -262,8 +261,7 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
         c.link(0, node);
     }
     let told = c.refused(0, layout_of(2, [0, 3, 4], &[1, 2]));
-    assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
-    assert_says(&told, "--accept-loss");
+    assert_matches!(&told, Refusal::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss);
     assert_says(&told, "no majority of the replicas is left");
     c.apply(0, layout_of(2, [0, 3, 4], &[1, 2]).accepting_loss());
     // Writes succeed at once, because the old layout has no other living node.

@@ -94,7 +94,7 @@ fn a_repair_names_unreachable_replicas_and_repairs_the_rest() {
     let [why] = &done.unfinished[..] else {
         panic!("one is out of reach: {done:?}");
     };
-    assert!(why.contains("n2") && why.contains("out of reach"), "{why}");
+    assert!(why.contains("n2") && why.contains("unreachable"), "{why}");
 
     // A node that goes down during the repair is reported too.
     let asked = repair(&mut c, 0, partition);
@@ -120,7 +120,7 @@ fn a_repair_that_times_out_reports_what_was_done() {
     let [why] = &done.unfinished[..] else {
         panic!("one is silent: {done:?}");
     };
-    assert_says(&why, "within the time");
+    assert_says(&why, "timed out");
     assert_eq!(c.nodes[0].in_flight(), 0);
 }
 

@@ -177,6 +177,6 @@ fn a_retry_of_the_last_sale_counts_once_and_succeeds() {
         c.change(at, take(Some("order 17"), true));
     }
     let other = c.call(1, take(Some("order 18"), true));
-    assert_says(&other.why(Refusal::ConditionFailed), "is at 0");
+    assert_says(&other.why(Refusal::ConditionFailed), "value is 0");
     assert_eq!(c.value(2), Some(Value::Counter(0)));
 }

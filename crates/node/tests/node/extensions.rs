@@ -130,7 +130,7 @@ fn a_full_set_does_not_make_room_by_removing_extended_elements() {
     c.quietly(|c| {
         c.change(0, short(add(0..6_000)).with(w(3)));
         extend_without_n2(c);
-        assert_says(&c.refused(2, add(6_000..12_000)), "the limit is 10000");
+        assert_says(&c.refused(2, add(6_000..12_000)), "(limit 10000)");
         assert!(matches!(c.value(0), Some(Value::Set(all)) if all.len() == 6_000));
     });
 }

@@ -303,7 +303,7 @@ fn a_repair_names_a_full_replica_that_has_stored_nothing() {
         panic!("the repair has not ended: {answer:?}");
     };
     assert_eq!(count_on(&c, 2, &keys), 0);
-    assert_says(&done.unfinished.join("\n"), "n2 may lack records");
+    assert_says(&done.unfinished.join("\n"), "n2 may be missing records");
 }
 
 #[test]

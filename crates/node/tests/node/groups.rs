@@ -116,7 +116,7 @@ fn large_groups_do_not_shorten_the_pages_of_a_bucket() {
 fn the_separator_is_fixed() {
     let mut c = five_with_groups();
     let refused = c.call_and_wait(1, group_by("-"));
-    assert_matches!(refused.refusal(), Refusal::Conflict(why) if why.contains("groups"));
+    assert_matches!(refused.refusal(), Refusal::Conflict(why) if why.contains("group_by"));
 }
 
 /// The node was away when the bucket got groups. It would look for the key in another partition.
@@ -292,11 +292,11 @@ fn batches_that_cannot_be_atomic_are_refused() {
     let two_groups = batch(&[put("ada/1", "v"), put("bob/1", "v")]);
     assert_says(&c.refused(0, two_groups), "different groups");
     let twice = batch(&[put("ada/1", "v"), delete("ada/1")]);
-    assert_says(&c.refused(0, twice), "twice");
+    assert_says(&c.refused(0, twice), "duplicate key");
     assert_says(&c.refused(0, batch(&[])), "0 keys");
     let mut c = Cluster::of(3);
     let no_groups = batch(&[put("ada/1", "v"), put("ada/2", "v")]);
-    assert_says(&c.refused(0, no_groups), "no groups");
+    assert_says(&c.refused(0, no_groups), "no group_by");
     c.store(0, put("ada/1", "v"));
 }
 
@@ -334,7 +334,7 @@ fn a_batch_whose_keys_are_too_large_together_has_no_effect() {
     }
     let writes = [put("ada/1", "new"), put("ada/2", "new")];
     for writes in [writes.clone(), writes.map(With::keeping_all)] {
-        assert_says(&c.refused(0, batch(&writes)), "divide the batch");
+        assert_says(&c.refused(0, batch(&writes)), "split the batch");
     }
     assert!(c.record(0, "ada/1").live()[0].payload.len() > 60);
     c.call(0, batch(&[put("ada/1", "new"), put("ada/3", "new")]));

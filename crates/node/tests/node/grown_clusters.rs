@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, LayoutReply, LayoutRequest, Message,
-    PropertyChanges, ReplicaReply, Request,
+    Answer, ApplyLayout, BucketAction, BucketKind, ChangeBlocker, LayoutReply, LayoutRequest,
+    Message, PropertyChanges, ReplicaReply, Request,
 };
 use quorate_ring::{Alteration, ReplicaSet, Replication};
 
@@ -149,7 +149,11 @@ fn a_forced_change_counts_the_vote_of_a_wiped_acceptor() {
     let mut c = with_a_forgotten_vote();
     let mut without_first = layout(2, [1, 2], &[0]);
     let request = |apply: &ApplyLayout| Request::Apply(Box::new(apply.clone()));
-    assert_says(&c.refused(2, request(&without_first)), "--accept-loss");
+    let blocker = c.call(2, request(&without_first)).blocker();
+    assert_matches!(
+        blocker,
+        ChangeBlocker::DataLoss | ChangeBlocker::MissingVoters
+    );
     without_first.accept_loss = true;
     c.apply(2, request(&without_first));
     c.quietly(|c| c.run_for(20 * SECOND));
@@ -179,7 +183,7 @@ fn a_wiped_acceptor_recovers_the_layout_that_it_had_accepted() {
     let refusal = c
         .call_and_wait(2, layout_of(2, [0, 1, 2, 4], &[]))
         .refusal();
-    assert_says(&refusal, "another layout of version 2");
+    assert_says(&refusal, "version 2 was applied concurrently");
 }
 
 /// A round needs four of the six replicas, so the new ones must vote while they bootstrap.

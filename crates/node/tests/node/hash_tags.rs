@@ -118,7 +118,7 @@ fn the_keys_of_a_write_share_one_budget() {
         batch(&Vec::from_iter((0..count).map(grow)))
     };
     let why = c.call(0, write(1_000)).why(Refusal::Impossible);
-    assert!(why.contains("divide"), "{why}");
+    assert!(why.contains("split"), "{why}");
     assert_eq!(c.redis(0, "{t}0", "EXISTS"), Reply::Int(0));
     assert_eq!(replies(c.call(0, write(2))), vec![Reply::Int(4_000_001); 2]);
 }

@@ -326,7 +326,7 @@ fn two_operators_apply_different_layouts() {
     c.settle();
     let told = [five, six].map(|caller| match c.answer_to(caller) {
         Some(Answer::Applied(2)) => true,
-        Some(Answer::Refused(Refusal::Conflict(why))) if why.contains("meanwhile") => false,
+        Some(Answer::Refused(why)) if why.to_string().contains("concurrently") => false,
         other => panic!("client {} was told {other:?}", caller.0),
     });
     assert_ne!(told[0], told[1]);

@@ -3,7 +3,9 @@
 
 use quorate_causal::Record;
 use quorate_node::{LEVELS, TEST_LEVELS};
-use quorate_protocol::{Answer, ApplyLayout, BucketAction, BucketKind, Refusal, Request};
+use quorate_protocol::{
+    Answer, ApplyLayout, BucketAction, BucketKind, ChangeBlocker, Refusal, Request,
+};
 use quorate_storage::memory::MemoryDisk;
 
 use crate::harness::*;
@@ -49,10 +51,12 @@ fn update(c: &mut Cluster, nodes: std::ops::Range<usize>) {
 fn the_level_rises_once_all_nodes_know_it() {
     let mut c = old(0);
     update(&mut c, 0..4);
-    let why = c.call(0, new_bucket()).why(Refusal::Conflict);
-    assert_says(&why, "run `quorate cluster upgrade`");
+    assert_eq!(
+        c.call(0, new_bucket()).blocker(),
+        ChangeBlocker::FeatureLevel
+    );
     let why = c.call(0, upgrade(&c)).why(Refusal::Conflict);
-    assert_says(&why, "n4 runs a version that does not know level 2");
+    assert_says(&why, "n4 does not support level 2");
     // The refused request has marked no disk. So all nodes can still go back.
     assert!(c.disks.iter().all(|disk| disk.level() == 1));
 
@@ -61,7 +65,7 @@ fn the_level_rises_once_all_nodes_know_it() {
     assert!(c.disks.iter().all(|disk| disk.level() == 2));
     // Until the change is complete, a node may still have the old layout on its disk.
     let why = c.call(0, new_bucket()).why(Refusal::Conflict);
-    assert_says(&why, "it has level 1");
+    assert_says(&why, "cluster has level 1");
     c.run_for(20 * SECOND);
     assert!((0..5).all(|at| c.versions(at) == (2, None)));
     let caller = c.ask(0, new_bucket());

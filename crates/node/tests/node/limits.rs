@@ -29,12 +29,9 @@ fn the_number_of_metadata_pairs_is_limited() {
     c.settle();
     assert!(c.is_written(most));
     let why = c.answer(more).why(Refusal::Impossible);
-    assert_eq!(
-        why,
-        "the value has 65 pairs of metadata, and the limit is 64"
-    );
+    assert_eq!(why, "too many metadata entries: 65 (limit 64)");
     let why = c.answer(nameless).why(Refusal::Malformed);
-    assert_says(&why, "a name in the metadata is empty");
+    assert_says(&why, "metadata name is empty");
 }
 
 #[test]

@@ -388,7 +388,7 @@ fn a_scan_at_a_node_that_is_no_replica_is_refused() {
     let [ReplicaReply::Refused(Refusal::Malformed(why))] = &c.replies_to(1, 0, message)[..] else {
         panic!("not refused");
     };
-    assert_says(&why, "no replica of partition");
+    assert_says(&why, "not a replica of partition");
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn a_refusal_names_the_region_whose_replicas_are_missing() {
         regions: us_has(0),
     };
     assert_eq!(refused, expected);
-    let words = "2 replicas are needed and 0 are in reach: region us has 0 of 3;";
+    let words = "2 replicas required, 0 reachable (region us has 0 of 3);";
     assert!(refused.to_string().starts_with(words), "{refused}");
 
     // There is no majority of all replicas, because the region `us` is missing.

@@ -74,9 +74,9 @@ fn invalid_restores_are_refused_and_change_nothing() {
     c.store(0, put(KEY, "old"));
     let ended = lasting(restore(&["a", "b"]), Lifetime::Until(1));
     for (request, is_refused) in [
-        (restore(&[]), "give 1 to 1024"),
-        (restore(&[""; PUT_VALUES_MAX + 1]), "give 1 to 1024"),
-        (ended, "has expired already"),
+        (restore(&[]), "must be 1 to 1024"),
+        (restore(&[""; PUT_VALUES_MAX + 1]), "must be 1 to 1024"),
+        (ended, "has already expired"),
         (
             restore(&["a", "b"]).having_seen(&Bytes::from_static(b"no context")),
             "malformed",
@@ -97,7 +97,7 @@ fn an_lww_key_accepts_only_one_restored_value() {
     let two = c.ask(0, restore(&["a", "b"]));
     let one = c.ask(0, restore(&["a"]));
     c.settle();
-    assert_says(&c.refusal(two), "kind lww");
+    assert_says(&c.refusal(two), "lww key");
     assert!(c.is_written(one));
     assert_eq!(c.read_all(KEY), ["a"]);
 }

@@ -2,8 +2,8 @@
 //! nothing.
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, Lifetime, List, Message, PropertyChanges,
-    Quorum, ReplicaRequest, Request,
+    Answer, ApplyLayout, BucketAction, BucketKind, ChangeBlocker, Lifetime, List, Message,
+    PropertyChanges, Quorum, ReplicaRequest, Request,
 };
 use quorate_report::{LayoutProgress, LayoutStage, Overview, WarningCode};
 
@@ -105,7 +105,10 @@ fn without_replicas(kind: BucketKind) -> Cluster {
     };
     c.manage(0, BucketAction::Create(changes));
     US.into_iter().for_each(|node| c.disconnect(node));
-    assert_says(&c.refused(0, members(2, EU, &US)), "--accept-loss");
+    assert_eq!(
+        c.call(0, members(2, EU, &US)).blocker(),
+        ChangeBlocker::DataLoss
+    );
     c.apply(0, members(2, EU, &US).accepting_loss());
     c
 }
@@ -117,7 +120,7 @@ fn a_retirement_stalls_for_a_bucket_that_was_created_during_its_vote() {
     assert_eq!(c.read(0, get(KEY)), ["v"]);
     assert_eq!(c.page(0, list("", 10)).keys, [KEY]);
     for at in [0, 3] {
-        assert_says(&c.refused(at, put(KEY, "w")), "accepts no writes");
+        assert_says(&c.refused(at, put(KEY, "w")), "is read-only");
     }
     c.store(3, put(KEY, "v").in_bucket("other"));
 
@@ -142,7 +145,10 @@ fn a_stalled_retirement_gives_data_up_only_if_the_loss_is_accepted() {
     US.into_iter().for_each(|node| c.disconnect(node));
     c.run_for(20 * SECOND);
     assert_eq!(c.versions(1), (1, Some(2)));
-    assert_says(&c.refused(1, members(3, EU, &US)), "--accept-loss");
+    assert_eq!(
+        c.call(1, members(3, EU, &US)).blocker(),
+        ChangeBlocker::DataLoss
+    );
     c.apply(1, members(3, EU, &US).accepting_loss());
     assert_finishes(&mut c, &EU, 3);
 }
@@ -169,7 +175,7 @@ fn a_creation_after_a_retirement_is_refused() {
     let mut c = cluster();
     c.apply(0, members(2, EU, &[]));
     for at in [1, 3] {
-        assert_says(&c.refused(at, create_in_us()), "there is no region 'us'");
+        assert_says(&c.refused(at, create_in_us()), "unknown region 'us'");
     }
     assert_finishes(&mut c, &EU, 2);
 }
@@ -293,10 +299,10 @@ fn only_a_restore_creates_a_bucket_with_a_missing_region() {
     let (partly, wholly) = (in_regions(&["ap", "eu"]), in_regions(&["ap"]));
     for action in [BucketAction::Create, BucketAction::Set] {
         let refusal = c.refused(0, bucket(BUCKET, action(partly.clone())));
-        assert_says(&refusal, "there is no region 'ap'");
+        assert_says(&refusal, "unknown region 'ap'");
     }
     let refusal = c.refused(0, bucket(BUCKET, BucketAction::Restore(wholly)));
-    assert_says(&refusal, "may be stored only in ap");
+    assert_says(&refusal, "is restricted to ap");
 
     let restored = c.manage(0, BucketAction::Restore(partly.clone()));
     assert_eq!(restored.regions, partly.regions);
@@ -348,7 +354,7 @@ fn overriding_the_last_region_of_a_bucket_also_requires_accepting_the_loss() {
         apply.override_buckets = true;
     }
     for request in [overriding.clone(), members(2, EU, &[]).accepting_loss()] {
-        assert_says(&c.refused(0, request), "--override-buckets --accept-loss");
+        assert_eq!(c.call(0, request).blocker(), ChangeBlocker::LastRegion);
     }
     c.apply(0, overriding.accepting_loss());
     assert_stalls(&mut c);

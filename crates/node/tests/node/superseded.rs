@@ -87,9 +87,9 @@ fn the_kind_and_placement_of_a_created_bucket_are_fixed() {
     c.create_bucket();
     for changes in variants() {
         let remedy = if changes.n.is_some() || changes.regions.is_some() {
-            "replica-set alter"
+            "per replica set"
         } else {
-            "drop the bucket"
+            "create a new bucket"
         };
         let refused = c.call_and_wait(1, bucket(BUCKET, BucketAction::Set(changes)));
         assert_says(&refused.why(Refusal::Conflict), remedy);

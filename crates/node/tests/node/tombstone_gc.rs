@@ -159,8 +159,7 @@ fn a_hint_is_not_refused_again_after_a_missing_value_check() {
         c.run_for(SECOND / 100);
     }
     assert_eq!(c.counted(f[0], "HandoffRefused"), 1);
-    let why = "REFUSED: this replica cannot answer yet, try again shortly: the value may have been \
-               deleted before";
+    let why = "REFUSED: node not ready: checking whether the value was deleted";
     assert_says(&c.log, why);
     c.disconnect(f[0]);
     c.run_for(LATER);

@@ -69,7 +69,7 @@ impl Listener {
 
     fn take(&mut self, mut answers: Vec<(&str, Answer)>) -> Notifications {
         let ("listener", Answer::Notifications(notifications)) = answers.remove(0) else {
-            panic!("no notifications");
+            panic!("notifications are disabled");
         };
         self.0.position = Some(notifications.position);
         notifications

@@ -200,7 +200,7 @@ variants! {
     Refusal: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockOff
-        Recovering NoReplicas;
+        Recovering NoReplicas BucketMismatch ChangeBlocked NodeRemoved;
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping
         Consensus;
     Phase: Prepare Accept;

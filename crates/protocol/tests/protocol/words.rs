@@ -138,6 +138,7 @@ fn temporary_refusals_are_distinguished_from_permanent_ones() {
         "hints-full",
         "read-failed",
         "clock-off",
+        "node-removed",
     ];
     assert_eq!(
         passing,
@@ -160,12 +161,13 @@ fn a_write_without_a_quorum_is_unknown_and_not_failed() {
     };
     assert_eq!(
         message(true, true),
-        "2 replicas were needed and 1 answered in time; the outcome is unknown: the write may or \
-         may not have happened"
+        "quorum timeout: 2 replicas required, 1 responded; outcome unknown: the write may have \
+         been applied"
     );
     assert_eq!(
         message(false, false),
-        "2 replicas were needed and 1 answered before the others were lost; nothing was changed"
+        "quorum not reached (connection lost): 2 replicas required, 1 responded; the request was \
+         not applied"
     );
     for timed_out in [false, true] {
         assert!(!message(timed_out, true).contains("fail"));

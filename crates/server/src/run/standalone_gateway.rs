@@ -205,7 +205,7 @@ impl Backend for RemoteCluster {
             match self.client.get() {
                 Some(client) => client.forward(header, request).await,
                 None => Answer::Refused(Refusal::Recovering(
-                    "this gateway has just started, and has not reached a node yet".to_owned(),
+                    "gateway has not connected to a node yet".to_owned(),
                 )),
             }
         })

@@ -193,7 +193,7 @@ fn a_node_takes_smaller_frames_from_clients_than_from_nodes() {
         let client = cluster.client().await;
         let put = client.bucket("b").put("k", too_large).await;
         let refused = put.unwrap_err().to_string();
-        assert!(refused.contains("the limit of 8388608"), "{refused}");
+        assert!(refused.contains("(limit 8388608)"), "{refused}");
     });
 }
 
@@ -228,10 +228,10 @@ fn nodes_of_a_refused_layout_are_not_dialled() {
         let frame = encoded(1, apply);
         connection.send(frame).unwrap();
         let answered = answer(&mut connection).await;
-        let Message::Answer(_, Answer::Refused(Refusal::Conflict(why))) = answered else {
+        let Message::Answer(_, Answer::Refused(why)) = answered else {
             panic!("{answered:?}");
         };
-        assert!(why.contains("the next has 2, and not 9"), "{why}");
+        assert!(why.to_string().contains("expected 2, got 9"), "{why}");
     });
     let dialled = invented.recv(&mut [0; 2048]);
     assert!(dialled.is_err(), "a datagram of {dialled:?} bytes came");

@@ -112,7 +112,7 @@ fn a_node_with_a_nearly_full_disk_refuses_only_new_values() {
         refused.body.contains("urn:quorate:problem:disk-full"),
         "{refused:?}"
     );
-    assert!(refused.body.contains("make room"), "{refused:?}");
+    assert!(refused.body.contains("free disk space"), "{refused:?}");
     let read = ask("GET", &url("k"), &[], "");
     assert_eq!((read.status, read.body.as_str()), (200, "x"));
     let context = read.context.unwrap();

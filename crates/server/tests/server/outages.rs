@@ -48,7 +48,7 @@ fn requests_succeed_without_one_node_and_are_refused_without_two() {
         let client = cluster.client().await;
         let error = client.bucket("b").put("k", "x").await.unwrap_err();
         assert!(!error.may_have_happened(), "{error}");
-        assert!(error.to_string().contains("nothing was sent"), "{error}");
+        assert!(error.to_string().contains("was not applied"), "{error}");
         assert!(
             began.elapsed() < Duration::from_secs(8),
             "{:?}",

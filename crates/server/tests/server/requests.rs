@@ -225,7 +225,7 @@ fn altered_and_foreign_contexts_are_refused() {
                 refused.body.contains("urn:quorate:problem:bad-context"),
                 "{refused:?}"
             );
-            assert!(refused.body.contains("answer"), "{refused:?}");
+            assert!(refused.body.contains("invalid context"), "{refused:?}");
         }
         let read = ours.get(0, "b/keys/k");
         assert_eq!(

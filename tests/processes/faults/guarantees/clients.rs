@@ -364,7 +364,7 @@ impl<'a> Client<'a> {
         let mut reply = String::new();
         for command in format!("{select}{commands}").split(';') {
             reply = match connection.try_ask(&Vec::from_iter(command.split('|'))) {
-                Ok(reply) if reply.contains("is unknown") => return Outcome::Unknown(reply),
+                Ok(reply) if reply.contains("outcome unknown") => return Outcome::Unknown(reply),
                 Ok(reply) if reply.split(' ').any(is_error_code) => return Outcome::Refused(reply),
                 Ok(reply) => reply,
                 Err(error) => return Outcome::Unknown(error.to_string()),

@@ -123,7 +123,7 @@ impl<'a> Workload<'a> {
             }
         };
         let put = self.put(key, context).await;
-        put.map(drop).map_err(|error| error.to_string())
+        put.map(drop).map_err(|error| error.message(None))
     }
 
     /// Reads a key that must have a value, and returns its context.
@@ -132,7 +132,7 @@ impl<'a> Workload<'a> {
         match get.timeout(self.args.timeout.timeout).await {
             Ok(Some(found)) => Ok(found.context),
             Ok(None) => Err("the key has no value".to_owned()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.message(None)),
         }
     }
 
@@ -151,8 +151,8 @@ impl<'a> Workload<'a> {
         let (context, result) = match put {
             Ok(context) => (context, Ok(())),
             // The write may still arrive, so the key is not used again.
-            Err(error) if error.may_have_happened() => return Err(error.to_string()),
-            Err(error) => (context, Err(error.to_string())),
+            Err(error) if error.may_have_happened() => return Err(error.message(None)),
+            Err(error) => (context, Err(error.message(None))),
         };
         self.idle.borrow_mut().push((number, context));
         result

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_report::{StagedChange, apply_staged};
 use quorate_ring::NodeSpec;
 
+use super::outage::apply_layout;
 use super::plan::missing_nodes;
 use super::stage::check_is_new;
 use crate::failure::Failure;
@@ -44,6 +45,6 @@ pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Fa
         let messages = Vec::from_iter(missing.into_iter().map(|warning| warning.message));
         return Err(Failure::new(messages.join(" ")));
     }
-    client.apply_layout(apply).await.map_err(Failure::new)?;
+    apply_layout(&client, apply).await?;
     Ok(())
 }

@@ -4,7 +4,8 @@ use quorate_client::{Client, Error};
 use quorate_protocol::{ApplyLayout, Refusal};
 use quorate_report::down_nodes_hint;
 
-use crate::failure::{Failure, STATUS_HINT};
+use crate::failure::Failure;
+use crate::hints::STATUS_HINT;
 
 /// The failure of a request for the staged changes. Without a quorum, it names the command that
 /// does not need them.
@@ -16,15 +17,15 @@ pub(super) async fn staging_failure(client: &Client, error: Error) -> Failure {
             },
             ..
         } => format!("{needed} replicas required, {answered} reachable"),
-        Error::QuorumTimeout { .. } => error.to_string(),
-        _ => return Failure::new(error),
+        Error::QuorumTimeout { timeout, .. } => timeout.to_string(),
+        _ => return Failure::of_request(&error),
     };
     let hint = match (client.status().await, client.layouts().await) {
         (Ok(status), Ok(known)) => down_nodes_hint(&status, &known.live),
         _ => None,
     };
     Failure::new(format!(
-        "quorum unavailable for the staged changes: {facts}. {}",
+        "quorum unavailable for the staged changes: {facts}\n{}",
         hint.as_deref().unwrap_or(STATUS_HINT)
     ))
 }

@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 
 use crate::commands::import_lines::IN_FLIGHT_MAX;
 use crate::failure::Failure;
+use crate::hints::error_message;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
@@ -171,7 +172,8 @@ impl FromRedis {
         }
         for name in missing {
             let created = create_bucket(client, &name, &[("kind".into(), kind.into())]).await;
-            let failed = |error| Failure::new(format!("cannot create '{name}': {error}"));
+            let failed =
+                |error| Failure::new(format!("cannot create '{name}': {}", error_message(&error)));
             if let Some(remark) = created.map_err(failed)? {
                 output::remark(&remark);
             }
@@ -242,6 +244,7 @@ impl Target {
             }
             if !retries.wait_to_write(&error, client, bucket).await {
                 let key = output::escape(key);
+                let error = error_message(&error);
                 return Err(Failure::new(format!("'{key}' of '{bucket}': {error}")));
             }
         }

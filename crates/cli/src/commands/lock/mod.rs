@@ -91,7 +91,7 @@ impl Lock {
             };
             let lock = acquired.map_err(|error| match &error {
                 Error::Locked { .. } => Failure::Condition(error.to_string()),
-                _ => Failure::new(&error),
+                _ => Failure::of_request(&error),
             })?;
             let result = self.supervise(&lock, lease / 5, signals).await;
             match lock.release().await {

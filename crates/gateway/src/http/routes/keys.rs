@@ -6,8 +6,9 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketKind, BucketRequest, Condition, Get, Header, KeyAnswer,
-    KeyContent, KeyWrite, NewValue, Refusal, Request, Value, Write,
+    Action, Answer, BucketAction, BucketKind, BucketMismatch, BucketRequest, BucketRequirement,
+    Condition, Get, Header, KeyAnswer, KeyContent, KeyWrite, NewValue, Refusal, Request, Value,
+    Write,
 };
 
 use crate::http::gateway::{Gateway, discard};
@@ -141,17 +142,18 @@ fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Proble
         return Ok(());
     }
     let bucket = path.decode()?.bucket;
-    let why = match crdt {
-        Some(kind) => format!(
-            "bucket '{bucket}' has kind {kind}, whose values cannot be put or got as a whole: \
-             use the operations for a {kind} (over HTTP: /v1/buckets/{bucket}/crdt/KEY)"
-        ),
-        None => format!(
-            "bucket '{bucket}' has kind register or lww: use put, get and delete (over HTTP: \
-             /v1/buckets/{bucket}/keys/KEY), or create a bucket for counters, sets or maps"
-        ),
+    let refusal = match crdt {
+        Some(_) => Refusal::BucketMismatch(Box::new(BucketMismatch {
+            bucket,
+            actual: crdt,
+            required: BucketRequirement::Kind(BucketKind::Register),
+        })),
+        None => Refusal::Impossible(format!(
+            "wrong bucket kind: '{bucket}' has kind register or lww; use \
+             /v1/buckets/{bucket}/keys/KEY"
+        )),
     };
-    Err(Refusal::Impossible(why).into())
+    Err(refusal.into())
 }
 
 /// Everything in a request on a key except its body.

@@ -92,7 +92,7 @@ fn respond(operation: Operation, key: &str, answer: Answer) -> Result<Response, 
             return Err(Problem::new(ProblemKind::LockNotHeld, why));
         }
         Answer::QuorumTimeout(missed) => {
-            let advice = "It may still take effect. Repeat the request with the same id.";
+            let advice = "retry with the same id";
             return Err(Problem::quorum_timeout(missed, advice));
         }
         other => return Err(answers::failure(operation, other)),

@@ -115,7 +115,7 @@ impl Executor {
         }
         let mut all = Vec::with_capacity(answers.len());
         for ended in answers {
-            let why = "the outcome is unknown: the frontend stops";
+            let why = "outcome unknown: server is shutting down";
             all.push(ended.await.unwrap_or(Err(Error::Unconfirmed(why.into()))));
         }
         all

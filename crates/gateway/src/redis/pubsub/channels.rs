@@ -78,7 +78,7 @@ pub(super) fn channel_of(name: &[u8]) -> Result<Bytes, Error> {
 }
 
 fn no_node() -> Error {
-    Error::Loading("no node that keeps messages is in reach: nothing was done".into())
+    Error::Loading("pub/sub unavailable: no node is reachable; retry later".into())
 }
 
 impl Channels {
@@ -256,7 +256,7 @@ impl Channels {
             Err(Answer::Refused(why)) if why == Refusal::NO_NODE => Err(no_node()),
             Err(Answer::Refused(why)) => Err(error_of_refusal(&why, false)),
             Err(_) => Err(Error::Unconfirmed(
-                "the outcome is unknown: the node has not confirmed the message".into(),
+                "outcome unknown: the node has not confirmed the message".into(),
             )),
         }
     }

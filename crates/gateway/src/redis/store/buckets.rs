@@ -128,8 +128,7 @@ impl Store {
             Answer::QuorumTimeout(_) => not_yet(),
             Answer::Refused(Refusal::Unavailable { .. }) => {
                 let why = format!(
-                    "bucket '{bucket}' does not exist yet, and all regions must be in reach to \
-                     create it"
+                    "cannot create bucket '{bucket}': all regions must be reachable; retry later"
                 );
                 Error::NoReplicas(why.into())
             }

@@ -1,6 +1,6 @@
 //! Maps refusals and missed quorums to Redis error replies.
 
-use quorate_protocol::{Answer, QuorumCause, QuorumTimeout, Refusal};
+use quorate_protocol::{Answer, MissingResource, QuorumCause, QuorumTimeout, Refusal, with_hint};
 use quorate_redis::Error;
 
 /// Whether a write may have been made, and the node that would confirm it was lost.
@@ -18,21 +18,14 @@ pub(crate) fn is_too_large(refusal: &Refusal) -> bool {
 
 /// The error for a transaction or a script whose request [is too large](is_too_large).
 pub(crate) fn too_large_together(refusal: &Refusal) -> Error {
-    let why = match refusal {
-        // It has the error of a command.
-        Refusal::Conflict(why) => format!("nothing was changed: {}", why.replacen("ERR ", "", 1)),
-        _ => format!(
-            "the keys are too large to be used in one step, and nothing was changed: use fewer \
-             keys at once, or keep them smaller ({refusal})"
-        ),
-    };
+    let why = format!("transaction not applied: {refusal}");
     Error::TooLarge(why.into())
 }
 
 /// The error for a transaction or a script whose commands do not fit into one request.
 pub(crate) fn too_much() -> Error {
-    let why = "the script or the transaction has too many keys, arguments or bytes for one hash \
-               tag, or needs too much work: nothing was changed. Send several smaller ones";
+    let why = "transaction not applied: too many keys, arguments or bytes for one hash tag, or too \
+               much work; split it into smaller ones";
     Error::TooLarge(why.into())
 }
 
@@ -42,7 +35,7 @@ pub(crate) fn error_of(answer: Answer, is_write: bool) -> Error {
         Answer::Refused(refusal) => error_of_refusal(&refusal, is_write),
         Answer::QuorumTimeout(missed) => error_of_quorum(&missed, is_write),
         other => {
-            let why = format!("an unexpected answer of the store: {}", other.name());
+            let why = format!("unexpected response: {}", other.name());
             Error::Unconfirmed(why.into())
         }
     }
@@ -50,39 +43,29 @@ pub(crate) fn error_of(answer: Answer, is_write: bool) -> Error {
 
 /// The error for a request that has missed its quorum.
 fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
-    let QuorumTimeout {
-        needed, answered, ..
-    } = missed;
-    let what = match missed.cause() {
-        _ if !missed.may_have_written || !is_write => {
-            return Error::Loading(missed.to_string().into());
-        }
-        QuorumCause::BucketDropped => {
-            let why = "the database was emptied during the command, and its write is gone, too";
-            return Error::Unavailable(why.into());
-        }
-        QuorumCause::TimedOut => "the others have not answered in time",
-        QuorumCause::NodeLost => "a node was lost",
-        QuorumCause::Refused => "the others have refused it",
-        QuorumCause::DisksFull => "the disks of the others are nearly full",
-    };
-    let why = format!(
-        "the outcome is unknown: {answered} of {needed} replicas have confirmed the write, and \
-         {what}. The write may still take effect later"
-    );
-    Error::Unconfirmed(why.into())
+    let hint = missed.default_hint();
+    if !missed.may_have_written || !is_write {
+        Error::Loading(with_hint(missed, hint).into())
+    } else if missed.cause() == QuorumCause::BucketDropped {
+        Error::Unavailable("database flushed concurrently: the write was discarded".into())
+    } else {
+        // Redis has no error code for this, so applications match on the documented prefix.
+        let message = format!("outcome unknown: {}", missed.summary());
+        Error::Unconfirmed(with_hint(message, hint).into())
+    }
 }
 
 /// The error for a request that has changed nothing.
 pub(crate) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
-    let why = match refusal {
-        Refusal::Unavailable {
-            needed, answered, ..
-        } if *needed > 1 => {
-            format!("{needed} replicas are needed and {answered} are in reach: nothing was done")
-        }
-        refusal => refusal.to_string(),
+    let hint = match refusal {
+        // No Redis command creates a database.
+        Refusal::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
+            "create it with `quorate bucket create {name} --kind redis`"
+        )),
+        Refusal::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
+        other => other.default_hint().map(str::to_owned),
     };
+    let why = with_hint(refusal, hint);
     let kind = match refusal {
         Refusal::Unavailable { .. } if is_write => Error::NoReplicas,
         Refusal::NoReplicas(_) => Error::NoReplicas,

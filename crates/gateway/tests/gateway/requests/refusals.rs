@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    Answer, Description, KeyAnswer, KeyContent, QuorumTimeout, Refusal, RegionReplicas,
+    Answer, BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, Description, KeyAnswer,
+    KeyContent, QuorumTimeout, Refusal, RegionReplicas,
 };
 use serde_json::json;
 
@@ -50,6 +51,13 @@ async fn every_refusal_has_its_status() {
         ),
         (Refusal::Overloaded, 503, "overloaded", json!({})),
         (Refusal::Draining, 503, "draining", json!({})),
+        (Refusal::NodeRemoved, 503, "node-removed", json!({})),
+        (
+            Refusal::blocked(ChangeBlocker::FeatureLevel, why()),
+            409,
+            "conflict",
+            json!({}),
+        ),
         (Refusal::DiskFailed(why()), 503, "disk-failed", json!({})),
         (
             Refusal::WrongLayout { version: 7 },
@@ -176,5 +184,25 @@ async fn a_bucket_without_replicas_is_unavailable() {
         let reply = http.ask(method, KEY, &[], "").await;
         let problem = reply.problem(503, "unavailable");
         assert_eq!(problem["detail"], "bucket 'b' has no replicas.");
+    }
+}
+
+#[tokio::test]
+async fn a_bucket_mismatch_has_an_http_hint() {
+    for (actual, hint) in [
+        (None, r#"PUT /v1/buckets/b and the body {"kind": "map"}."#),
+        (Some(BucketKind::Set), "at /v1/buckets/b/crdt/KEY."),
+        (Some(BucketKind::Redis), "; use a Redis client."),
+    ] {
+        let http = Http::new();
+        let refusal = Refusal::BucketMismatch(Box::new(BucketMismatch {
+            bucket: "b".to_owned(),
+            actual,
+            required: BucketRequirement::Kind(BucketKind::Map),
+        }));
+        http.store.script(Answer::Refused(refusal));
+        let problem = http.put(KEY, "x").await.problem(422, "impossible");
+        let detail = problem["detail"].as_str().unwrap();
+        assert!(detail.ends_with(hint), "{detail}");
     }
 }

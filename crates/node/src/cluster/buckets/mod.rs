@@ -41,10 +41,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_crdt::{Grouping, KindProperties, Rules};
+use quorate_crdt::{Action, Grouping, KindProperties, Rules};
 use quorate_protocol::{
-    BucketDescription, BucketEntry, BucketId, BucketKind, CLUSTER_BUCKET, Coverage, Properties,
-    Quorum, RESERVED_PREFIX, Refusal, Superseded,
+    BucketDescription, BucketEntry, BucketId, BucketKind, BucketMismatch, BucketRequirement,
+    CLUSTER_BUCKET, Coverage, MissingBucketCause, MissingResource, Properties, Quorum,
+    RESERVED_PREFIX, Refusal, Superseded,
 };
 use quorate_ring::{DEFAULT_SET_NAME, NodeId, ReplicaSetId};
 
@@ -91,6 +92,31 @@ impl Policy {
     pub(crate) fn is_linearizable(&self) -> bool {
         self.placement.is_linearizable()
     }
+
+    /// Checks that the bucket's kind supports an action.
+    pub(crate) fn check_action(&self, bucket: &str, action: &Action) -> Result<(), Refusal> {
+        if self.rules().supports(action) {
+            return Ok(());
+        }
+        let mut kinds = BucketKind::ALL.into_iter();
+        Err(match kinds.find(|kind| rules_of(*kind).supports(action)) {
+            Some(kind) => self.mismatch(bucket, BucketRequirement::Kind(kind)),
+            None => Refusal::Impossible("no bucket kind supports these operations".to_owned()),
+        })
+    }
+
+    /// The error for a lock operation in a bucket that cannot store locks.
+    pub(crate) fn locks_unsupported(&self, bucket: &str) -> Refusal {
+        self.mismatch(bucket, BucketRequirement::Locks)
+    }
+
+    fn mismatch(&self, bucket: &str, required: BucketRequirement) -> Refusal {
+        Refusal::BucketMismatch(Box::new(BucketMismatch {
+            bucket: bucket.to_owned(),
+            actual: self.is_in_use.then_some(self.kind),
+            required,
+        }))
+    }
 }
 
 /// Whether conditions hold within a region.
@@ -110,15 +136,12 @@ fn accepts_writes(entry: &BucketEntry, defaults: &BucketDefaults) -> bool {
 
 /// The error for a write to a bucket that does not accept writes.
 pub(crate) fn not_found(entry: &BucketEntry) -> Refusal {
-    let why = if entry.is_explicit {
-        "was dropped"
+    let cause = if entry.is_explicit {
+        MissingBucketCause::Dropped
     } else {
-        "was not created explicitly, and auto_create_buckets is false"
+        MissingBucketCause::AutoCreateDisabled
     };
-    Refusal::NotFound(format!(
-        "bucket not found: '{}' {why}; create it with `quorate bucket create`",
-        entry.name
-    ))
+    Refusal::NotFound(MissingResource::Bucket(entry.name.clone(), cause))
 }
 
 #[derive(Debug)]

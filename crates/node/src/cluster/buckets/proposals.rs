@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, Lifetime, Properties, PropertyChanges, Quorum,
-    REGIONS_MAX, Refusal, SIBLINGS_SETTING_MAX,
+    BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, Lifetime, MissingBucketCause, MissingResource,
+    Properties, PropertyChanges, Quorum, REGIONS_MAX, Refusal, SIBLINGS_SETTING_MAX,
 };
 use quorate_ring::{NodeId, ReplicaSet};
 
@@ -60,19 +60,17 @@ impl Buckets {
                 });
             }
             BucketAction::Drop if !is_known => {
-                return Err(Refusal::NotFound(format!(
-                    "there is no bucket '{name}': it was never created or written to"
-                )));
+                let message = format!("bucket not found: '{name}' was never created or written to");
+                return Err(Refusal::NotFound(MissingResource::Other(message)));
             }
             BucketAction::Update(_) | BucketAction::Clear if !is_created => {
-                return Err(Refusal::NotFound(format!(
-                    "bucket '{name}' was not created, so it has the defaults: create it first"
-                )));
+                let bucket = MissingResource::Bucket(now.name, MissingBucketCause::NotCreated);
+                return Err(Refusal::NotFound(bucket));
             }
             BucketAction::Clear if !accepts_writes(&now, &self.defaults) => {
                 return Err(Refusal::Impossible(format!(
-                    "bucket '{name}' accepts no writes, because it was created automatically and \
-                     auto_create_buckets is false: create it explicitly"
+                    "bucket '{name}' is read-only: it was created automatically and \
+                     auto_create_buckets is false; create it explicitly"
                 )));
             }
             BucketAction::Drop | BucketAction::Clear => {
@@ -81,7 +79,8 @@ impl Buckets {
                 let step = 1 + u32::from(is_database && *action == BucketAction::Drop);
                 let Some(generation) = now.generation.checked_add(step) else {
                     return Err(Refusal::Impossible(format!(
-                        "bucket '{name}' was dropped too often to drop it again: use another name"
+                        "generation limit reached: bucket '{name}' cannot be dropped again; use \
+                         another name"
                     )));
                 };
                 let entry = BucketEntry {
@@ -99,7 +98,7 @@ impl Buckets {
             }
             BucketAction::AutoCreateDatabase if !is_database_name(name) => {
                 return Err(Refusal::Impossible(format!(
-                    "bucket '{name}' cannot be created as a database: create it explicitly"
+                    "invalid Redis database name '{name}'; create the bucket explicitly"
                 )));
             }
             BucketAction::AutoCreateDatabase if !accepts_writes(&now, &self.defaults) => {
@@ -111,7 +110,7 @@ impl Buckets {
                 if is_created =>
             {
                 return Err(Refusal::ConditionFailed(format!(
-                    "bucket '{name}' exists already: update it, or drop it first"
+                    "bucket '{name}' already exists; update it instead"
                 )));
             }
             BucketAction::AutoCreateDatabase => (Properties::default(), &database),
@@ -152,7 +151,7 @@ impl Buckets {
             Some(Lifetime::Ms(ms)) => next.ttl_ms = Some(ms),
             Some(Lifetime::MsIfNew(_) | Lifetime::MsAtLeast(_) | Lifetime::Until(_)) => {
                 return Err(Refusal::Impossible(
-                    "a bucket's ttl is a duration, not a point in time".to_owned(),
+                    "invalid bucket ttl: expected a duration, got a timestamp".to_owned(),
                 ));
             }
         }
@@ -182,8 +181,8 @@ impl Buckets {
             }
         } else if is_created {
             return Err(Refusal::Conflict(format!(
-                "bucket '{name}' exists, so its kind, consistency and groups are fixed: use \
-                 another name, or drop the bucket with its data first"
+                "immutable bucket property: kind, consistency and group_by of '{name}' are fixed \
+                 at creation; create a new bucket"
             )));
         } else {
             superseded::create(&now, next, placement.set(), is_explicit)?
@@ -215,7 +214,7 @@ impl Buckets {
         let (kind, properties) = (given.kind, rules_of(given.kind).properties());
         if !properties.has_siblings && given.max_siblings.is_some() {
             return impossible(format!(
-                "a bucket of kind {kind} has no max_siblings, because it never has siblings"
+                "max_siblings is not supported for bucket kind {kind}, which has no siblings"
             ));
         }
         if let Some(ms) = given.ttl_ms {
@@ -223,33 +222,32 @@ impl Buckets {
         }
         if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::HashTags {
             return impossible(format!(
-                "a bucket of kind {kind} has no group_by: keys with the same hash tag in braces \
-                 are stored together"
+                "group_by is not supported for bucket kind {kind}; group keys with a hash tag"
             ));
         }
         if let Some(separator) = &given.group_by
             && separator.len() > GROUP_BY_BYTES_MAX
         {
             return impossible(format!(
-                "the separator of groups has {} bytes: it may have {GROUP_BY_BYTES_MAX}",
+                "group_by separator too long: {} bytes (limit {GROUP_BY_BYTES_MAX})",
                 separator.len()
             ));
         }
         if given.max_siblings == Some(0) {
-            return impossible("max_siblings=0 allows no value: it must be at least 1".to_owned());
+            return impossible("invalid max_siblings=0: must be at least 1".to_owned());
         }
         if let Some(count) = given.max_siblings.filter(|n| *n > SIBLINGS_SETTING_MAX) {
             return impossible(format!(
-                "max_siblings={count} is too high: the limit is {SIBLINGS_SETTING_MAX}"
+                "invalid max_siblings={count}: must be at most {SIBLINGS_SETTING_MAX}"
             ));
         }
         if given.group_by.as_deref() == Some("none") {
-            return impossible("group_by=none is reserved: use another separator".to_owned());
+            return impossible("group_by=none is reserved; use another separator".to_owned());
         }
         let mut regions = given.regions.iter().flatten().map(String::as_str);
         if let Some(region) = regions.find(|name| name.contains(',') || name.trim() != *name) {
             return impossible(format!(
-                "invalid region name '{region}': remove commas and surrounding spaces"
+                "invalid region name '{region}'; remove commas and surrounding spaces"
             ));
         }
         // Check only the quorums that were given. The defaults never ask for more replicas than
@@ -348,25 +346,22 @@ fn check_linearizable(given: &Properties) -> Result<(), String> {
     for (name, quorum) in given.quorums() {
         if let Some(quorum @ (Quorum::Count(_) | Quorum::Local)) = quorum {
             return Err(format!(
-                "a linearizable bucket cannot have {name}={quorum}, because each request needs a \
-                 majority of all primaries: give quorum, each_quorum or all"
+                "{name}={quorum} is not supported in a linearizable bucket: requests require a \
+                 majority of all primaries; use quorum, each_quorum or all"
             ));
         }
     }
     let (property, why) = if given.sloppy == Some(true) {
         ("sloppy=true", "fallbacks do not vote")
     } else if given.local_conditions {
-        (
-            "local_conditions",
-            "its conditions hold in all its regions together",
-        )
+        ("local_conditions", "conditions apply across all regions")
     } else if given.max_siblings.is_some() {
-        ("max_siblings", "it never has siblings")
+        ("max_siblings", "keys have no siblings")
     } else {
         return Ok(());
     };
     Err(format!(
-        "a linearizable bucket cannot have {property}, because {why}: leave it out"
+        "{property} is not supported in a linearizable bucket: {why}"
     ))
 }
 
@@ -384,7 +379,8 @@ fn check_machines(
             .filter(|n| *n == present.n && usize::from(*n) > count)
         {
             return Err(Refusal::Impossible(format!(
-                "n={n} is more than the number of machines in region '{region}', which is {count}"
+                "replication factor too high: n={n} exceeds the number of machines in region \
+                 '{region}' ({count})"
             )));
         }
     }
@@ -403,7 +399,7 @@ fn check_regions(
         return Ok(());
     };
     if regions.len() > REGIONS_MAX {
-        let why = format!("a bucket can have at most {REGIONS_MAX} regions");
+        let why = format!("too many regions: a bucket can have at most {REGIONS_MAX}");
         return Err(Refusal::Impossible(why));
     }
     let have: Vec<&str> = layouts.newest().regions().collect();
@@ -413,12 +409,13 @@ fn check_regions(
     };
     let present = have.join(", ");
     if !matches!(action, BucketAction::Restore(_)) {
-        let why = format!("there is no region '{missing}': this cluster has {present}");
+        let why = format!("unknown region '{missing}' (available: {present})");
         return Err(Refusal::Impossible(why));
     }
     if !regions.iter().any(exists) {
         return Err(Refusal::NoReplicas(format!(
-            "bucket '{bucket}' may be stored only in {}, and this cluster has only {present}",
+            "no replicas available: bucket '{bucket}' is restricted to {}, but the cluster has \
+             only {present}",
             regions.join(", ")
         )));
     }

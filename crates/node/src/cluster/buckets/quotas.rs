@@ -61,12 +61,12 @@ impl Quota {
         let full = limited.find(|one| used_by(one) >= self.share);
         let (who, limit) = if let Some(one) = full {
             let (name, buckets) = (&one.name, one.buckets.join(", "));
-            let who = format!("credential '{name}' is limited to the buckets {buckets}, and has");
+            let who = format!("credential '{name}' (buckets {buckets}) has");
             (who, self.share)
         } else if used >= self.total {
             ("the cluster has".to_owned(), self.total)
         } else if used >= unreserved && !may_use_reserve {
-            let who = "a credential for all buckets without the role 'operator' has";
+            let who = "an unrestricted credential without the role 'operator' has";
             (who.to_owned(), unreserved)
         } else {
             return Ok(());
@@ -75,7 +75,9 @@ impl Quota {
         Err(QuotaExceeded {
             resource,
             is_share: limit < self.total,
-            message: format!("{who} reached its limit of {limit} {resource}, {hint}"),
+            message: format!(
+                "quota exceeded: {who} reached its limit of {limit} {resource}, {hint}"
+            ),
         })
     }
 }
@@ -105,8 +107,8 @@ impl Buckets {
             let creators = &self.set_creators;
             let used_by = |one: &Principal| creators.iter().filter(|b| may_use(one, b)).count();
             SETS.check(principals, creators.len(), used_by, || {
-                "which includes those of dropped buckets until the nodes restart: use the n, \
-                 regions and consistency of an existing set"
+                "including those of buckets dropped since the last restart; use the n, regions and \
+                 consistency of an existing replica set"
                     .to_owned()
             })?;
         }
@@ -134,13 +136,13 @@ impl Buckets {
         };
         dropped.retain(|e| !e.is_in_use() && principals.iter().all(|one| may_use(one, &e.name)));
         let hint = match dropped.first() {
-            None => "use an existing bucket, and tell keys apart by a prefix".to_owned(),
+            None => "use key prefixes in an existing bucket".to_owned(),
             Some(first) => format!(
-                "{} buckets are dropped, and their names can be used again, such as '{}'",
+                "reuse one of the {} dropped names, such as '{}'",
                 dropped.len(),
                 first.name
             ),
         };
-        format!("which includes dropped buckets: {hint}")
+        format!("including dropped buckets; {hint}")
     }
 }

@@ -7,13 +7,15 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    ApplyLayout, BucketAction, Consistency, NamedSet, Principal, Properties, PropertyChanges,
-    Quorum, RESERVED_PREFIX, Refusal,
+    ApplyLayout, BucketAction, BucketEntry, BucketKind, ChangeBlocker, Consistency,
+    MissingResource, NamedSet, Principal, Properties, PropertyChanges, Quorum, RESERVED_PREFIX,
+    Refusal,
 };
 use quorate_ring::{Alteration, Layout, Partition, ReplicaSet, is_given_set_name};
 
 use super::Buckets;
 use crate::cluster::layouts::Layouts;
+use crate::kinds::is_database_name;
 
 /// The replica set that a client asks for. What the client has not given may have any value.
 struct WantedSet<'a> {
@@ -120,8 +122,8 @@ impl Buckets {
             return Ok(());
         }
         Err(Refusal::Impossible(format!(
-            "there is no replica set '{set}', and a credential that is limited to some buckets \
-             cannot create one: name an existing set, or none"
+            "cannot create replica set '{set}': the credential is limited to specific buckets; use \
+             an existing replica set"
         )))
     }
 
@@ -146,16 +148,49 @@ impl Buckets {
             WantedSet::new(changes, now.consistency),
             self.set_name(&set),
         );
-        let is_met = layouts.writing().any(|one| wanted.is_met_by(&set, one));
-        if is_met && wanted.name.is_none_or(|wanted| wanted == name) {
+        if wanted.name.is_some_and(|wanted| wanted != name) {
+            return Err(Refusal::Conflict(format!(
+                "cannot move bucket '{bucket}' out of replica set '{name}'; export it and import \
+                 it into a new bucket"
+            )));
+        }
+        if layouts.writing().any(|one| wanted.is_met_by(&set, one)) {
             return Ok(());
         }
-        Err(Refusal::Conflict(format!(
-            "bucket '{bucket}' is in the replica set '{name}', which has {}: `quorate replica-set \
-             alter {name}` changes n and regions for all its buckets. To move one bucket to \
-             another set, export it and import it into a new bucket",
-            replication_text(&set, layouts)
-        )))
+        Err(Refusal::blocked(
+            ChangeBlocker::InheritedReplication(name.clone()),
+            format!(
+                "replication is configured per replica set: bucket '{bucket}' belongs to '{name}', \
+                 which has {}",
+                replication_text(&set, layouts)
+            ),
+        ))
+    }
+
+    /// The error for a creation that would change how the existing keys of a bucket are stored.
+    pub(crate) fn not_empty(&self, proposed: &BucketEntry) -> Refusal {
+        let name = &proposed.name;
+        let facts = format!("bucket '{name}' already has keys");
+        if is_database_name(name) {
+            return Refusal::Conflict(format!(
+                "{facts}: it cannot be created under a Redis database name; use another name"
+            ));
+        }
+        let changes_only_replication = proposed.properties.as_ref().is_some_and(|new| {
+            new.kind == BucketKind::default()
+                && !new.consistency.is_linearizable()
+                && new.group_by.is_none()
+                && new.set_name.is_none()
+        });
+        if changes_only_replication {
+            let set = self.set_name(self.default_set());
+            let message = format!("{facts}: they use the replication of replica set '{set}'");
+            return Refusal::blocked(ChangeBlocker::InheritedReplication(set), message);
+        }
+        Refusal::Conflict(format!(
+            "{facts}: its kind, consistency, group_by and replica set cannot be changed; use \
+             another name"
+        ))
     }
 
     /// Checks the alterations of the next layout against the buckets.
@@ -170,9 +205,7 @@ impl Buckets {
         for Alteration { set, .. } in &apply.alterations {
             let (id, name) = (set.id(), self.set_name(set));
             if self.placement(id).is_none() {
-                return Err(Refusal::NotFound(format!(
-                    "there is no replica set '{name}': see `quorate replica-set list`"
-                )));
+                return Err(Refusal::NotFound(MissingResource::ReplicaSet(name)));
             }
             // Requests cap a default quorum at the number of replicas, so the buckets stay usable.
             if apply.override_buckets {
@@ -186,12 +219,15 @@ impl Buckets {
                     if let Some(Quorum::Count(count)) = quorum
                         && usize::from(count) > replicas
                     {
-                        return Err(Refusal::Impossible(format!(
-                            "bucket '{}' has {property}={count}, and the replica set '{name}' \
-                             would have {replicas} replicas of each key: lower the quorum first, \
-                             or use --override-buckets",
-                            known.entry.name
-                        )));
+                        return Err(Refusal::blocked(
+                            ChangeBlocker::BucketQuorum,
+                            format!(
+                                "quorum exceeds the new replication factor: bucket '{}' has \
+                                 {property}={count}, but replica set '{name}' would have \
+                                 {replicas} replicas",
+                                known.entry.name
+                            ),
+                        ));
                     }
                 }
             }
@@ -206,8 +242,8 @@ fn check_new_name(name: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Impossible(format!(
-        "a new replica set cannot have the name '{name}': names that begin with 'auto-' or \
-         '{RESERVED_PREFIX}' are reserved"
+        "invalid replica set name '{name}': the prefixes 'auto-' and '{RESERVED_PREFIX}' are \
+         reserved"
     )))
 }
 
@@ -242,14 +278,16 @@ fn join_named_set(
         } else {
             Consistency::Eventual
         };
-        format!("has buckets with consistency={has}: give the same consistency, or another set")
+        format!("has consistency={has}; use the same consistency")
     } else if wanted.is_met_by(sets[0], layouts.newest()) && is_allowed(sets[0], layouts.newest()) {
-        "is being altered: wait until `quorate cluster progress` ends".to_owned()
+        "is being altered; retry when the layout change is complete".to_owned()
     } else {
         let has = replication_text(sets[0], layouts);
-        format!("has {has}: leave out n and regions, or give another set")
+        format!("has {has}; omit n and regions")
     };
-    Err(Refusal::Conflict(format!("the replica set '{name}' {why}")))
+    Err(Refusal::Conflict(format!(
+        "replica set conflict: '{name}' {why}"
+    )))
 }
 
 /// The replication of a set in the latest layout, such as `n=3 in eu, us`.

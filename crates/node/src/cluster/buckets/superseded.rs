@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{BucketEntry, BucketId, Properties, Refusal, Superseded};
+use quorate_protocol::{BucketEntry, BucketId, MissingResource, Properties, Refusal, Superseded};
 use quorate_ring::ReplicaSetId;
 
 use super::{Buckets, KnownBucket, NAMED_MAX};
@@ -42,7 +42,7 @@ pub(super) fn create(
     };
     let Some(generation) = now.generation.checked_add(step) else {
         return Err(Refusal::Impossible(format!(
-            "bucket '{}' was dropped too often to create it again: use another name",
+            "generation limit reached: bucket '{}' cannot be created again; use another name",
             now.name
         )));
     };
@@ -136,8 +136,8 @@ impl Buckets {
     /// Refuses the name of a superseded generation that this node does not have.
     pub(crate) fn check_superseded(&self, name: &str) -> Result<(), Refusal> {
         if Superseded::parse_name(name).is_some() && self.by_name(name).is_none() {
-            return Err(Refusal::NotFound(format!(
-                "there is no '{name}': `quorate status` names the superseded generations"
+            return Err(Refusal::NotFound(MissingResource::Generation(
+                name.to_owned(),
             )));
         }
         Ok(())
@@ -157,7 +157,9 @@ impl Buckets {
             && *first < generation
         {
             let first = Superseded::name(bucket, *first);
-            return Err(Refusal::Conflict(format!("delete '{first}' first")));
+            return Err(Refusal::Conflict(format!(
+                "an older superseded generation exists; drop '{first}' first"
+            )));
         }
         let dropped = BucketEntry {
             generation: generation + 1,

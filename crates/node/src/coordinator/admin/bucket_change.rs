@@ -13,8 +13,9 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Coverage, List, Listing, Message,
-    Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId, Superseded,
+    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, ChangeBlocker, Coverage, List,
+    Listing, Message, Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest,
+    RequestId, Superseded,
 };
 use quorate_ring::NodeId;
 
@@ -26,7 +27,7 @@ use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::{
     ATTEMPTS_MAX, BucketCheck, Coordinator, RequestContext, RequestKind, validation,
 };
-use crate::kinds::{DATABASE_KIND, is_database_name};
+use crate::kinds::DATABASE_KIND;
 use crate::levels::level_of;
 
 impl Coordinator {
@@ -146,11 +147,6 @@ impl Coordinator {
             let changed = Refusal::BucketChanged(Box::new(current));
             return cx.answer(reply_to, Answer::Refused(changed));
         }
-        let consequence = if is_database_name(&current.name) && current.properties.is_none() {
-            "it cannot be created under the name of a database"
-        } else {
-            "its kind, consistency, groups and replica set cannot be changed"
-        };
         let proposal = cx.buckets.propose(current, &request.action, &cx.layouts);
         let proposal = match proposal {
             Ok(proposal) => proposal,
@@ -158,11 +154,7 @@ impl Coordinator {
         };
         let next_step = match found {
             Answer::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => {
-                Err(Answer::Refused(Refusal::Conflict(format!(
-                    "bucket '{}' already has keys, so {consequence}: use another name, or drop the \
-                     bucket with its data first",
-                    request.bucket
-                ))))
+                Err(Answer::Refused(cx.buckets.not_empty(&proposal.entry)))
             }
             Answer::Listed(Listing {
                 next: next @ Some(_),
@@ -317,7 +309,7 @@ impl Coordinator {
             // The outcome is unknown. Some nodes have accepted the last proposal, and it may still
             // win when bucket tables are merged. A refusal would tell the client that nothing
             // happened.
-            Err(Refusal::Conflict(_) | Refusal::ConditionFailed(_)) => {
+            Err(Refusal::Conflict(_) | Refusal::ChangeBlocked(_) | Refusal::ConditionFailed(_)) => {
                 return self.finish(cx, id, answer);
             }
             Err(refusal) => return self.finish(cx, id, Answer::Refused(refusal)),
@@ -437,17 +429,15 @@ fn check_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Refusal> {
     if needed.number <= now {
         return Ok(());
     }
-    let todo = if cx.layouts.newest().level() >= needed.number {
-        "the upgrade is in progress, see `quorate cluster progress`".to_owned()
+    let blocker = if cx.layouts.newest().level() >= needed.number {
+        ChangeBlocker::ChangeInProgress
     } else {
-        format!(
-            "run `quorate cluster upgrade`, once all nodes run version {} or later",
-            needed.since
-        )
+        ChangeBlocker::FeatureLevel
     };
-    Err(Refusal::Conflict(format!(
-        "buckets of kind {} need level {} of the cluster, and it has level {now}: {todo}",
-        kind.name(),
-        needed.number
-    )))
+    let message = format!(
+        "feature level too low: bucket kind {kind} requires level {} (version {} or later), \
+         cluster has level {now}",
+        needed.number, needed.since
+    );
+    Err(Refusal::blocked(blocker, message))
 }

@@ -25,13 +25,13 @@ impl Coordinator {
     ) -> Result<(), Refusal> {
         if !cx.config.maintenance {
             return Err(Refusal::Impossible(
-                "this node makes no exchanges".to_owned(),
+                "anti-entropy is disabled on this node".to_owned(),
             ));
         }
         let partitions = cx.layouts.partitions();
         if repair.partition >= partitions {
             return Err(Refusal::Impossible(format!(
-                "there is no partition {}: they are numbered from 0 to {}",
+                "invalid partition {}: must be from 0 to {}",
                 repair.partition,
                 partitions - 1
             )));
@@ -55,7 +55,7 @@ impl Coordinator {
                     state.awaited.insert(vnode, node);
                 }
                 None => state.result.unfinished.push(format!(
-                    "no replica of partition {} is in reach",
+                    "no replica of partition {} is reachable",
                     partition.0
                 )),
             }
@@ -92,7 +92,7 @@ impl Coordinator {
         if let Some(node) = lost {
             let name = cx.name_of(node);
             let words = format!(
-                "{name} refused to exchange partition {}, or became unreachable",
+                "{name} rejected the exchange of partition {} or became unreachable",
                 vnode.partition.0
             );
             repair.result.unfinished.push(words);
@@ -118,8 +118,8 @@ impl Coordinator {
         };
         for (vnode, node) in repair.awaited {
             repair.result.unfinished.push(format!(
-                "{} has not reported its exchanges of partition {} within the time limit; they \
-                 continue",
+                "timed out waiting for {} to repair partition {}; the repair continues in the \
+                 background",
                 cx.name_of(node),
                 vnode.partition.0
             ));

@@ -42,10 +42,7 @@ fn waiter_lease(client: &LockClient) -> Duration {
 /// Decodes the lock in the view of a key, which has no expired values.
 pub(super) fn decode_lock(target: &Target, view: &Record) -> Result<LockRecord, Refusal> {
     if target.policy.values.has_items {
-        return Err(Refusal::Impossible(format!(
-            "bucket '{}' has kind {}, which cannot store locks; use a bucket of kind register",
-            target.bucket, target.policy.values.name
-        )));
+        return Err(target.policy.locks_unsupported(&target.bucket));
     }
     let shown = target.policy.rules().show(view, 0).map_err(corrupt)?;
     let Some(ShownValue::Whole(values)) = shown.map(|shown| shown.content) else {
@@ -56,7 +53,7 @@ pub(super) fn decode_lock(target: &Target, view: &Record) -> Result<LockRecord, 
     let record = value.and_then(|value| serde_json::from_slice(&value.data).ok());
     record.ok_or_else(|| {
         Refusal::Conflict(format!(
-            "the value of '{}' is not a lock; use another key",
+            "key '{}' is not a lock; use another key",
             target.key
         ))
     })
@@ -91,7 +88,7 @@ impl Lock<'_> {
             .clients()
             .any(|other| other.id == client.id && other != client)
         {
-            let why = "the lock has a client with this id but another name or lease; use a new id";
+            let why = "lock client id already in use with a different name or lease; use a new id";
             return Err(Refusal::Conflict(why.to_owned()));
         }
         self.restart_lease(&client.id);

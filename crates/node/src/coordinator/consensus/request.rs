@@ -289,7 +289,7 @@ fn merge_read(cx: &mut NodeContext, target: &Target, read: &Record) -> Result<()
     let unexpired = read.live().iter().filter(|value| !value.is_expired(now_ms));
     let is_missing = |dot| own.find(dot).is_none() && !own.tombstones().contains(dot);
     if unexpired.map(|value| value.range.dot).any(is_missing) {
-        let why = "it lacks a value that others have, and checks whether that was deleted";
+        let why = "checking whether a missing value was deleted";
         return Err(Refusal::Recovering(why.to_owned()));
     }
     Ok(())

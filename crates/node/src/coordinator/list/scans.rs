@@ -64,7 +64,7 @@ impl Coordinator {
             Some(Partition(one)) if one < all => one..one + 1,
             Some(Partition(one)) => {
                 return Err(Refusal::Impossible(format!(
-                    "there is no partition {one}: the partitions are 0 to {}",
+                    "invalid partition {one}: must be from 0 to {}",
                     all - 1
                 )));
             }
@@ -388,7 +388,7 @@ impl Coordinator {
         }
         if scan.partitions.len() != usize::from(cx.layouts.partitions()).div_ceil(8) {
             return Err(Refusal::Malformed(
-                "the scan is for another number of partitions than this layout has".to_owned(),
+                "invalid scan: partition count does not match the layout".to_owned(),
             ));
         }
         for partition in scan::partitions(&scan.partitions) {
@@ -398,7 +398,7 @@ impl Coordinator {
             };
             if !cx.is_replica(vnode) {
                 return Err(Refusal::Malformed(format!(
-                    "this node is no replica of partition {} for that replica set",
+                    "node is not a replica of partition {} in this replica set",
                     partition.0
                 )));
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_crdt::{CausalContext, Grouping, NewValue, OpId, Operation, Operations};
 use quorate_protocol::{
-    Action, Condition, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
+    Action, Condition, KeyWrite, Lifetime, MissingResource, Options, Refusal, Write, encode_value,
 };
 
 use crate::cluster::buckets::not_found;
@@ -217,7 +217,7 @@ pub(crate) fn targets_of(
 ) -> Result<Vec<Target>, Refusal> {
     if is_in_session && write.keys.len() > 1 {
         return Err(Refusal::Impossible(
-            "a write to several keys cannot be part of a session: send it without one".to_owned(),
+            "multi-key writes are not supported in a session".to_owned(),
         ));
     }
     let (origin, homes) = (first.origin, first.homes.clone());
@@ -241,7 +241,7 @@ fn action_of(
     if let Some(generation) = watched.min()
         && generation < cx.buckets.entry(&target.bucket).dropped_before()
     {
-        let why = format!("bucket '{}' was emptied since WATCH", target.bucket);
+        let why = format!("bucket '{}' was flushed since WATCH", target.bucket);
         return Err(Refusal::ConditionFailed(why));
     }
     if !target.policy.accepts_writes
@@ -253,18 +253,12 @@ fn action_of(
         && !target.policy.values.has_commands
     {
         // The bucket may be new, and not be known here yet.
-        let why = format!("there is no bucket '{}' of kind {kind}", target.bucket);
-        return Err(Refusal::NotFound(why));
+        let why = format!("bucket not found: '{}' of kind {kind}", target.bucket);
+        return Err(Refusal::NotFound(MissingResource::Other(why)));
     }
     let action = match action {
         // In a linearizable bucket, the owner has turned the operation into a put or a delete.
-        Action::Lock(_) => {
-            return Err(Refusal::Impossible(format!(
-                "bucket '{}' is not linearizable, which locks require; create one with `quorate \
-                 bucket create NAME --consistency linearizable`",
-                target.bucket
-            )));
-        }
+        Action::Lock(_) => return Err(target.policy.locks_unsupported(&target.bucket)),
         Action::Delete => To::Delete,
         Action::Put(values) => {
             let new = values.iter().map(|new| {
@@ -286,7 +280,7 @@ fn action_of(
         }
         Action::Expire(Lifetime::MsIfNew(_)) => {
             return Err(Refusal::Malformed(
-                "only a write can set an expiry time for a new value".to_owned(),
+                "invalid ttl: a ttl for new values requires a write".to_owned(),
             ));
         }
         Action::Expire(lifetime) => {
@@ -294,13 +288,8 @@ fn action_of(
             To::Expire(expiry.unwrap_or_default())
         }
     };
-    match target.policy.rules().check(&action) {
-        Ok(()) => Ok(action),
-        Err(why) => Err(Refusal::Impossible(format!(
-            "bucket '{}' {why}",
-            target.bucket
-        ))),
-    }
+    target.policy.check_action(&target.bucket, &action)?;
+    Ok(action)
 }
 
 /// Verifies and decodes the context that a client sent for this key. An empty one says that the
@@ -335,15 +324,15 @@ pub(crate) fn check_group<'a>(
     for target in targets {
         if !seen.insert((&target.bucket, &target.key)) {
             return Err(Refusal::Malformed(format!(
-                "the write has '{}' twice: its keys have no order",
+                "duplicate key '{}' in atomic batch",
                 target.key
             )));
         }
         for target in [first, target] {
             if target.policy.grouping == Grouping::None {
                 return Err(Refusal::Impossible(format!(
-                    "the keys of bucket '{}' are in no groups, so one write cannot change several \
-                     of them: create the bucket with group_by, or write to them one by one",
+                    "atomic batch requires key groups: bucket '{}' has no group_by; use a bucket \
+                     with group_by",
                     target.bucket
                 )));
             }
@@ -357,19 +346,19 @@ pub(crate) fn check_group<'a>(
         };
         if what_decides(target) != what_decides(first) {
             return Err(Refusal::Impossible(format!(
-                "one write cannot change both '{}' and '{}': such buckets need the same group_by, \
+                "incompatible buckets in atomic batch: '{}' and '{}' must have the same group_by, \
                  consistency, n, regions and local_conditions",
                 first.bucket, target.bucket
             )));
         }
         if grouping.group_of(&target.key) != own {
             let part = match grouping.separator() {
-                Some(separator) => format!("the text before the first '{separator}'"),
-                None => "the hash tag in braces".to_owned(),
+                Some(separator) => format!("the prefix before the first '{separator}'"),
+                None => "the hash tag".to_owned(),
             };
             return Err(Refusal::Impossible(format!(
-                "'{}' and '{}' are in different groups, because {part} differs: write them one by \
-                 one",
+                "atomic batch spans different groups: '{}' and '{}' differ in {part}; write them \
+                 separately",
                 first.key, target.key,
             )));
         }

@@ -52,7 +52,7 @@ impl<W> Replica<W> {
     ) -> Result<Vec<Bytes>, Refusal> {
         if !self.is_intact(vnode)? {
             return Err(Refusal::Recovering(
-                "it has lost state, or does not know yet whether it has".to_owned(),
+                "local state may be incomplete".to_owned(),
             ));
         }
         let (mut confirmed, mut units) = (Vec::with_capacity(tombstones.len()), 0);

@@ -174,7 +174,7 @@ impl PartsJob {
                 done: Vec::new(),
             }),
             None => Err(Refusal::Malformed(
-                "the request names an invalid range, or too many ranges".to_owned(),
+                "invalid range or too many ranges".to_owned(),
             )),
         }
     }

@@ -289,9 +289,7 @@ impl ScanJob {
             || !scan.listed.iter().all(bound)
         {
             return Err(Refusal::Malformed(
-                "a scan must ask for at least one key, and for no more than one answer can list; \
-                 its bounds must not be longer than a key"
-                    .to_owned(),
+                "invalid scan: limit out of range or bound too long".to_owned(),
             ));
         }
         let limit = scan.limit as usize;

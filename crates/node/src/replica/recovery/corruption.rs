@@ -51,7 +51,7 @@ impl<W> Replica<W> {
             return Ok(());
         }
         if corrupt_marks::any_in(self.storage(), vnode, scan).map_err(|e| unreadable(&e))? {
-            return Err(Refusal::Corrupt("a key is being repaired".to_owned()));
+            return Err(Refusal::Corrupt("repair in progress".to_owned()));
         }
         Ok(())
     }

@@ -60,7 +60,7 @@ impl<W> Replica<W> {
     ) -> Result<(), Refusal> {
         self.check(permission, vnode)?;
         if self.is_corrupt(vnode, bucket, key)? {
-            Err(Refusal::Corrupt("it is being repaired".to_owned()))
+            Err(Refusal::Corrupt("repair in progress".to_owned()))
         } else {
             Ok(())
         }
@@ -226,7 +226,7 @@ impl<W> Replica<W> {
     /// also names the values among them that were here before.
     pub(crate) fn reply_with_removed(&mut self, read: &Read, bytes: Bytes) -> ReplicaReply {
         let Ok(mut missing) = DotSet::decode(&read.known_dots) else {
-            let why = "the known dots of a read cannot be decoded".to_owned();
+            let why = "cannot decode the known dots of a read".to_owned();
             return ReplicaReply::Refused(Refusal::Malformed(why));
         };
         let record = if bytes.is_empty() {

@@ -189,7 +189,7 @@ impl<W> Replica<W> {
             let is_too_much =
                 steps > Budget::STEPS || reply_bytes.max(change_bytes) > write.siblings_bytes_max;
             if is_too_much && !is_one {
-                let why = "the commands of the batch need too much work or memory: divide it";
+                let why = "batch exceeds the work or memory limit; split the batch";
                 return Err(Refusal::Impossible(why.to_owned()).into());
             }
             changes.push((change, last_dot));
@@ -334,8 +334,7 @@ impl<W> Replica<W> {
         }
         self.queue_check(vnode, plan.bucket, &plan.key, &late);
         Err(Refusal::Recovering(
-            "a part of the value may have been deleted, and the replicas are checking that"
-                .to_owned(),
+            "checking whether part of the value was deleted".to_owned(),
         ))
     }
 }
@@ -383,7 +382,7 @@ fn refused(refusal: quorate_crdt::Refusal) -> Refusal {
         | Why::TooLarge { .. }
         | Why::TooManyIds { .. }
         | Why::NotOneValue(_) => Refusal::Conflict(refusal.to_string()),
-        Why::Command(error) => Refusal::Conflict(error.to_string()),
+        Why::Command(error) => Refusal::Conflict(error.message()),
         Why::OutOfBounds { .. } | Why::VersionChanged => {
             Refusal::ConditionFailed(refusal.to_string())
         }

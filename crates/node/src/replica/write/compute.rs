@@ -21,7 +21,7 @@ impl KeyPlan {
             return Ok(());
         }
         if matches!(&self.write.action, Action::Put(values) if values.len() > 1) {
-            let why = "a key of a linearizable bucket has no siblings: put only one value";
+            let why = "siblings are not supported in a linearizable bucket; write a single value";
             return Err(Refusal::Conflict(why.to_owned()));
         }
         self.read = Some(view.clone());

@@ -80,41 +80,25 @@ fn check(
 /// The refusal if [`Condition::Unchanged`] is false.
 pub(super) fn key_changed() -> Refusal {
     Refusal::ConditionFailed(
-        "the key has changed in the meantime: read it again, and write with the context of that \
-         answer"
-            .to_owned(),
+        "key has changed since it was read; read it again and retry".to_owned(),
     )
 }
 
-/// Checks a condition. The error says which values the key has, and what the client can do.
+/// Checks a condition. The error reports the current versions of the key.
 fn holds(condition: &Condition, live: &[Dot]) -> Result<(), String> {
     match (condition, live) {
         (Condition::Absent, []) | (Condition::Present, [_, ..]) | (Condition::Unchanged, _) => {
             Ok(())
         }
         (Condition::Dots(named), [only]) if named.contains(&only.to_string()) => Ok(()),
-        (Condition::Absent, current) => Err(format!(
-            "the key is not absent: it has {}; read it again, and write with the context or the \
-             ETag of that answer",
-            values(current)
-        )),
-        (Condition::Present, []) => Err(
-            "the key has no value; to create it, write without this condition, or on condition \
-             that it is absent"
-                .to_owned(),
-        ),
-        (Condition::Dots(_), []) => Err(
-            "the key has no value any more; read it again, and to create it, write on condition \
-             that it is absent"
-                .to_owned(),
-        ),
+        (Condition::Absent, current) => Err(format!("key already exists ({})", values(current))),
+        (Condition::Present, []) => Err("key does not exist".to_owned()),
+        (Condition::Dots(_), []) => Err("key no longer exists".to_owned()),
         (Condition::Dots(_), [only]) => Err(format!(
-            "the key's value is {only} now, which the condition does not name; read it again, and \
-             write with the context or the ETag of that answer"
+            "version mismatch: current version is {only}; read the key again and retry"
         )),
         (Condition::Dots(_), current) => Err(format!(
-            "the key has {}, and a condition on one value does not hold for siblings; read them \
-             again, and write with the context of that answer",
+            "version mismatch: key has {}; read it again and write with the returned context",
             values(current)
         )),
     }
@@ -126,9 +110,9 @@ fn values(dots: &[Dot]) -> String {
     let named: Vec<String> = dots.iter().take(NAMED_MAX).map(Dot::to_string).collect();
     let named = named.join(", ");
     match dots.len() {
-        1 => format!("the value {named}"),
-        count if count > NAMED_MAX => format!("{count} values ({named}, and others)"),
-        count => format!("{count} values ({named})"),
+        1 => format!("version {named}"),
+        count if count > NAMED_MAX => format!("{count} siblings: {named}, ..."),
+        count => format!("{count} siblings: {named}"),
     }
 }
 
@@ -177,19 +161,19 @@ mod tests {
         let one = || dots(&["a1b2c3d4:1"]);
         for (condition, counters, says) in [
             (Condition::Absent, &[][..], None),
-            (Condition::Absent, &[1], Some("the value a1b2c3d4:1;")),
+            (Condition::Absent, &[1], Some("(version a1b2c3d4:1)")),
             (
                 Condition::Absent,
                 &[1, 2],
-                Some("2 values (a1b2c3d4:1, a1b2c3d4:2);"),
+                Some("(2 siblings: a1b2c3d4:1, a1b2c3d4:2)"),
             ),
-            (Condition::Absent, &[1, 2, 3, 4, 5, 6], Some("and others")),
-            (Condition::Present, &[], Some("no value")),
+            (Condition::Absent, &[1, 2, 3, 4, 5, 6], Some(":5, ...")),
+            (Condition::Present, &[], Some("does not exist")),
             (Condition::Present, &[1], None),
             (Condition::Present, &[1, 2], None),
-            (one(), &[], Some("no value any more")),
+            (one(), &[], Some("no longer exists")),
             (one(), &[1], None),
-            (one(), &[2], Some("is a1b2c3d4:2 now")),
+            (one(), &[2], Some("is a1b2c3d4:2;")),
             (dots(&["x", "a1b2c3d4:2"]), &[2], None),
             // Siblings never match, even if the condition names all of them.
             (
@@ -197,7 +181,7 @@ mod tests {
                 &[1, 2],
                 Some("siblings"),
             ),
-            (dots(&[]), &[1], Some("does not name")),
+            (dots(&[]), &[1], Some("version mismatch")),
         ] {
             let held = check(
                 &condition,
@@ -211,7 +195,6 @@ mod tests {
                 Some(says) => {
                     let why = held.expect_err("the condition is false").to_string();
                     assert!(why.contains(says), "{condition:?} {counters:?}: {why}");
-                    assert!(why.contains("read") || why.contains("write"), "{why}");
                 }
             }
         }

@@ -54,7 +54,7 @@ impl<W> Replica<W> {
         let confirmed = self.confirmed(vnode, plan.read.as_ref().unwrap_or(&Record::new()), own);
         let is_in_doubt = plan.read.is_none() || confirmed.live().len() < own.live().len();
         if is_in_doubt && plan.needs_primary && plan.depends_on_all_values() {
-            let why = "it may have lost state, and other replicas do not confirm its values";
+            let why = "local state may be incomplete and is not confirmed by other replicas";
             return Err(Refusal::Recovering(why.to_owned()));
         }
         Ok(confirmed)

@@ -83,8 +83,7 @@ impl<W> Replica<W> {
         let dots = self.dots(merge.vnode);
         if dots.is_some_and(|d| incoming.iter().any(|record| d.has_uncreated_dot(record))) {
             return Err(Refusal::Malformed(
-                "the record to merge contains a write with this replica's own actor id that this \
-                 replica never made"
+                "invalid merge: the record contains a dot that this replica never issued"
                     .to_owned(),
             ));
         }
@@ -104,8 +103,7 @@ impl<W> Replica<W> {
             match merged {
                 Ok(merged) if merged.awaits_check => {
                     refused = Some(Refusal::Recovering(
-                        "the value may have been deleted before, and the replicas are checking that"
-                            .to_owned(),
+                        "checking whether the value was deleted".to_owned(),
                     ));
                 }
                 Ok(_) => {}
@@ -309,7 +307,9 @@ pub(crate) fn decode_changes(merge: &Merge) -> Result<Vec<Record>, Refusal> {
             .iter()
             .all(|c| keys.insert((c.bucket, &c.key)))
     {
-        return Err(Refusal::Malformed("a merge has a key twice".to_owned()));
+        return Err(Refusal::Malformed(
+            "invalid merge: duplicate key".to_owned(),
+        ));
     }
     let records = merge.changes.iter().map(|c| Record::decode(&c.record));
     records

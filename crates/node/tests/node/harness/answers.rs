@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    Answer, BucketDescription, ClusterStatus, Explanation, FoundValue, KeyAnswer, KeyContent,
-    Listing, QuorumTimeout, Refusal, TypedValue,
+    Answer, BucketDescription, ChangeBlocker, ClusterStatus, Explanation, FoundValue, KeyAnswer,
+    KeyContent, Listing, QuorumTimeout, Refusal, TypedValue,
 };
 
 /// Asserts that a value matches a pattern, and shows the value if it does not.
@@ -86,17 +86,29 @@ pub(crate) trait Parts {
         self.siblings().into_iter().map(|s| s.dot).collect()
     }
 
+    /// What blocks a rejected schema or layout change.
+    #[track_caller]
+    fn blocker(&self) -> ChangeBlocker {
+        match self.refusal() {
+            Refusal::ChangeBlocked(change) => change.blocker,
+            other => panic!("{other:?}"),
+        }
+    }
+
     /// The reason of a refusal of this kind, such as `Refusal::Impossible`.
     #[track_caller]
     fn why(&self, kind: fn(String) -> Refusal) -> String {
-        use Refusal::{ConditionFailed, Conflict, Impossible, Malformed};
         let refusal = self.refusal();
-        let (ConditionFailed(why) | Conflict(why) | Impossible(why) | Malformed(why)) = &refusal
-        else {
-            panic!("{refusal:?}");
-        };
-        assert_eq!(refusal, kind(why.clone()));
-        why.clone()
+        let message = refusal.to_string();
+        match kind(message.clone()) {
+            Refusal::Conflict(_) => assert!(refusal.is_conflict(), "{refusal:?}"),
+            Refusal::Impossible(_) => assert!(refusal.is_impossible(), "{refusal:?}"),
+            expected => assert_eq!(refusal, expected),
+        }
+        for syntax in ["`", " --", "/v1/"] {
+            assert!(!message.contains(syntax), "interface-specific: {message}");
+        }
+        message
     }
 }
 

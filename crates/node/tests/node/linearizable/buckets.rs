@@ -115,7 +115,8 @@ fn l2_properties_that_would_weaken_the_bucket_are_refused() {
         weak.set(name, value).unwrap();
         let answer = c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(weak)));
         let why = answer.why(Refusal::Impossible);
-        assert_says(&why, &format!("linearizable bucket cannot have {name}"));
+        assert!(why.starts_with(name), "{why}");
+        assert_says(&why, "not supported in a linearizable bucket");
     }
 }
 

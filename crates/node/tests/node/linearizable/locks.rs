@@ -189,17 +189,23 @@ fn invalid_operations_change_nothing() {
     for (request, words) in [
         (acquire("b", 999, true), "invalid lease"),
         (try_lock(&"b".repeat(129)), "invalid lock client id"),
-        (acquire("a", 1_000, false), "another name or lease"),
-        (release("a").on_condition(Condition::Present), "takes no"),
-        (batch(&[put("other", "v"), release("a")]), "takes no"),
+        (acquire("a", 1_000, false), "different name or lease"),
+        (
+            release("a").on_condition(Condition::Present),
+            "invalid lock request",
+        ),
+        (
+            batch(&[put("other", "v"), release("a")]),
+            "invalid lock request",
+        ),
     ] {
         assert_says(&c.refused(0, request), words);
     }
     assert_eq!(outcome(&mut c, 0, renew("a")), Done);
     for (mut c, words) in [
         (stocked().0, "is not a lock"),
-        (empty(BucketKind::Set).0, "cannot store locks"),
-        (Cluster::of(3), "is not linearizable"),
+        (empty(BucketKind::Set).0, "has kind set"),
+        (Cluster::of(3), "was not created"),
     ] {
         assert_says(&c.refused(0, try_lock("a")), words);
     }

@@ -2,8 +2,8 @@
 
 use quorate_node::Caller;
 use quorate_protocol::{
-    ApplyLayout, BucketAction, BucketKind, MaintenanceRequest, Message, Options, Quorum, Refusal,
-    Repair, ReplicaReply, ReplicaRequest, Request,
+    ApplyLayout, BucketAction, BucketKind, ChangeBlocker, MaintenanceRequest, Message, Options,
+    Quorum, Refusal, Repair, ReplicaReply, ReplicaRequest, Request,
 };
 use quorate_ring::{Partition, Replication};
 
@@ -241,8 +241,8 @@ fn a6_an_overridden_quorum_means_all_replicas() {
     alter(&mut c, &default_set(), with_n(5));
     create(&mut c, BUCKET, "w=4");
     let mut apply = altered_layout(&c, &default_set(), with_n(3));
-    let blocked = c.refused(0, Request::Apply(Box::new(apply.clone())));
-    assert_says(&blocked, "--override-buckets");
+    let blocked = c.call(0, Request::Apply(Box::new(apply.clone())));
+    assert_eq!(blocked.blocker(), ChangeBlocker::BucketQuorum);
     apply.override_buckets = true;
     c.apply(0, Request::Apply(Box::new(apply)));
     finish(&mut c);

@@ -1,6 +1,6 @@
 //! What users see of replica sets, and which set a new bucket gets.
 
-use quorate_protocol::{Answer, BucketAction, REPLICA_SETS_MAX, Refusal, Request};
+use quorate_protocol::{Answer, BucketAction, ChangeBlocker, REPLICA_SETS_MAX, Refusal, Request};
 
 use super::{
     alter, begin_alter, create, default_set, describe, finish, five_nodes, given, holders, only_in,
@@ -42,13 +42,16 @@ fn a3_a_change_of_a_bucket_may_repeat_only_the_present_replication() {
     let changed = c.manage(0, BucketAction::Set(given("n=4 replica_set=shop r=4")));
     assert_eq!(changed.generation, created.generation);
     assert_eq!(changed.replica_set_id, created.replica_set_id);
-    for words in ["n=2", "regions=here", "replica_set=default"] {
+    for words in ["n=2", "regions=here"] {
         let answer = c.call(0, bucket(BUCKET, BucketAction::Set(given(words))));
         let why = answer.why(Refusal::Conflict);
         assert_says(&why, "which has n=4 in all regions");
-        assert_says(&why, "`quorate replica-set alter shop`");
-        assert_says(&why, "export it and import it");
+        let inherited = ChangeBlocker::InheritedReplication("shop".to_owned());
+        assert_eq!(answer.blocker(), inherited);
     }
+    let moved = bucket(BUCKET, BucketAction::Set(given("replica_set=default")));
+    let why = c.call(0, moved).why(Refusal::Conflict);
+    assert_says(&why, "export it and import it");
 }
 
 #[test]

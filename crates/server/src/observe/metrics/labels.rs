@@ -91,6 +91,9 @@ by_variant! {
     ClockOff => "clock_off";
     Recovering => "recovering";
     NoReplicas => "no_replicas";
+    BucketMismatch => "bucket_mismatch";
+    ChangeBlocked => "change_blocked";
+    NodeRemoved => "node_removed";
 }
 
 /// The name of a reason for refusals, as in the label `reason`.

@@ -55,9 +55,9 @@ impl Departure {
             Departure::Draining { .. } => match request {
                 Request::Describe | Request::Status | Request::Layouts => None,
                 Request::Revocations | Request::Revoke(_) => None,
-                _ => self.not_ready().map(Refusal::Recovering),
+                _ => Some(Refusal::NodeRemoved),
             },
-            Departure::Removed(reason) => Some(Refusal::Recovering(reason.clone())),
+            Departure::Removed(_) => Some(Refusal::NodeRemoved),
         }
     }
 
@@ -140,6 +140,20 @@ impl Driver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removed_node_does_not_claim_to_be_recovering() {
+        let ask_at = Instant::now();
+        for departure in [
+            Departure::Draining { ask_at },
+            Departure::Removed(String::new()),
+        ] {
+            assert_eq!(
+                departure.refusal(&Request::Buckets),
+                Some(Refusal::NodeRemoved)
+            );
+        }
+    }
 
     #[test]
     fn a_leaving_node_asks_for_its_revocation_only_without_hints() {

@@ -277,8 +277,8 @@ impl LifecycleOperator {
         };
         // The replica set of an alteration is not found if its bucket was dropped meanwhile.
         let is_impossible = matches!(
-            told.answer,
-            Answer::Refused(Refusal::Impossible(_) | Refusal::NotFound(_))
+            &told.answer,
+            Answer::Refused(why) if why.is_impossible() || matches!(why, Refusal::NotFound(_))
         );
         pending.send_at = world.now + 2 * POLL_US;
         pending.last_answer = Some(told.answer.clone());

@@ -380,7 +380,13 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
         ("not-allowed", Refusal::NotAllowed(text("why"))),
         ("condition-failed", Refusal::ConditionFailed(text("why"))),
         ("conflict", Refusal::Conflict(text("why"))),
-        ("not-found", Refusal::NotFound(text("why"))),
+        (
+            "not-found",
+            Refusal::NotFound(MissingResource::Bucket(
+                text("b"),
+                MissingBucketCause::Dropped,
+            )),
+        ),
         ("bucket-changed", Refusal::BucketChanged(Box::new(entry()))),
         (
             "disk-full",
@@ -400,6 +406,19 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
         ("read-failed", Refusal::ReadFailed(text("why"))),
         ("clock-off", Refusal::ClockOff(text("why"))),
         ("no-replicas", Refusal::NoReplicas(text("why"))),
+        (
+            "bucket-mismatch",
+            Refusal::BucketMismatch(Box::new(BucketMismatch {
+                bucket: text("b"),
+                actual: Some(BucketKind::Set),
+                required: BucketRequirement::Kind(BucketKind::Counter),
+            })),
+        ),
+        (
+            "change-blocked",
+            Refusal::blocked(ChangeBlocker::StaleLayout, text("why")),
+        ),
+        ("node-removed", Refusal::NodeRemoved),
     ]
 }
 

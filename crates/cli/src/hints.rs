@@ -1,0 +1,106 @@
+//! Error hints in terms of `quorate` commands and flags.
+
+use quorate_client::Error;
+use quorate_protocol::{
+    BucketKind, BucketMismatch, BucketRequirement, ChangeBlocker, MissingResource, QuorumCause,
+    Refusal,
+};
+
+/// The hint for a request that has missed its quorum.
+pub(crate) const STATUS_HINT: &str = "run `quorate status` to see which replicas are unavailable";
+
+/// The message for a failed request. Use this instead of `Display`, whose hints name Rust methods.
+pub(crate) fn error_message(error: &Error) -> String {
+    let hint = match error {
+        Error::Refused { refusal, .. } => for_refusal(refusal),
+        Error::QuorumTimeout { timeout, .. } if timeout.cause() != QuorumCause::DisksFull => {
+            Some(STATUS_HINT.to_owned())
+        }
+        _ => None,
+    };
+    error.message(hint.as_deref())
+}
+
+fn for_refusal(refusal: &Refusal) -> Option<String> {
+    Some(match refusal {
+        Refusal::Unavailable { .. } | Refusal::Recovering(_) | Refusal::HintsFull { .. } => {
+            STATUS_HINT.to_owned()
+        }
+        Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => {
+            "read the key and write a merged value with `quorate put --context`".to_owned()
+        }
+        Refusal::NotFound(MissingResource::Bucket(name, _)) => {
+            format!("run `quorate bucket create {name}`")
+        }
+        Refusal::NotFound(MissingResource::ReplicaSet(_)) => {
+            "see `quorate replica-set list`".to_owned()
+        }
+        Refusal::NotFound(MissingResource::Generation(_)) => "see `quorate status`".to_owned(),
+        Refusal::BucketMismatch(mismatch) => for_mismatch(mismatch),
+        Refusal::ChangeBlocked(change) => for_blocker(&change.blocker),
+        _ => return None,
+    })
+}
+
+fn for_mismatch(mismatch: &BucketMismatch) -> String {
+    let flag = match mismatch.required {
+        BucketRequirement::Kind(kind) => format!("--kind {kind}"),
+        BucketRequirement::Locks => "--consistency linearizable".to_owned(),
+    };
+    match (mismatch.actual, mismatch.required) {
+        (None, _) => format!("run `quorate bucket create {} {flag}`", mismatch.bucket),
+        (Some(BucketKind::Register | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
+            format!("create another bucket with `quorate bucket create NAME {flag}`")
+        }
+        (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),
+        (Some(kind), _) => format!("use `quorate {kind}`"),
+    }
+}
+
+fn for_blocker(blocker: &ChangeBlocker) -> String {
+    let hint = match blocker {
+        ChangeBlocker::InheritedReplication(set) => {
+            return format!("run `quorate replica-set alter {set}`, which affects all its buckets");
+        }
+        ChangeBlocker::StaleLayout => "run `quorate cluster plan` again",
+        ChangeBlocker::ChangeInProgress => "retry when `quorate cluster progress` completes",
+        ChangeBlocker::FeatureLevel => "run `quorate cluster upgrade` once all nodes are updated",
+        ChangeBlocker::MissingVoters => {
+            "start all nodes, or remove permanently lost ones with --dead and --accept-loss, which \
+             may discard an earlier layout change"
+        }
+        ChangeBlocker::DataLoss => {
+            "bring the nodes back, or use --accept-loss if they are permanently lost"
+        }
+        ChangeBlocker::BucketQuorum => "lower the quorum first, or use --override-buckets",
+        ChangeBlocker::LastRegion => {
+            "keep a node there, or drop these buckets with `quorate cluster apply \
+             --override-buckets --accept-loss`"
+        }
+    };
+    hint.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hints_name_the_command_to_run() {
+        let missing = Refusal::BucketMismatch(Box::new(BucketMismatch {
+            bucket: "hits".to_owned(),
+            actual: None,
+            required: BucketRequirement::Kind(BucketKind::Counter),
+        }));
+        let inherited = ChangeBlocker::InheritedReplication("shop".to_owned());
+        let blocked = |blocker| Refusal::blocked(blocker, String::new());
+        for (refusal, command) in [
+            (missing, "`quorate bucket create hits --kind counter`"),
+            (blocked(inherited), "`quorate replica-set alter shop`"),
+            (blocked(ChangeBlocker::DataLoss), "--accept-loss"),
+        ] {
+            let hint = for_refusal(&refusal).unwrap();
+            assert!(hint.contains(command), "{hint}");
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Error hints in terms of HTTP routes and headers.
+
+use quorate_protocol::{BucketKind, BucketMismatch, BucketRequirement, MissingResource, Refusal};
+
+/// The hint for a rejected request.
+pub(super) fn for_refusal(refusal: &Refusal) -> Option<String> {
+    Some(match refusal {
+        Refusal::BucketMismatch(mismatch) => for_mismatch(mismatch),
+        Refusal::NotFound(MissingResource::Bucket(name, _)) => {
+            format!("create it with PUT /v1/buckets/{name}")
+        }
+        Refusal::TooManySiblings { .. } | Refusal::SiblingsTooLarge { .. } => {
+            "GET the key and PUT a merged value with the returned Quorate-Context".to_owned()
+        }
+        other => other.default_hint()?.to_owned(),
+    })
+}
+
+fn for_mismatch(mismatch: &BucketMismatch) -> String {
+    let path = format!("/v1/buckets/{}", mismatch.bucket);
+    let properties = match mismatch.required {
+        BucketRequirement::Kind(kind) => format!(r#"{{"kind": "{kind}"}}"#),
+        BucketRequirement::Locks => r#"{"consistency": "linearizable"}"#.to_owned(),
+    };
+    match (mismatch.actual, mismatch.required) {
+        (None, _) => format!("create it with PUT {path} and the body {properties}"),
+        (Some(BucketKind::Register | BucketKind::Lww), _) | (_, BucketRequirement::Locks) => {
+            format!("use a bucket created with {properties}")
+        }
+        (Some(BucketKind::Redis), _) => "use a Redis client".to_owned(),
+        (Some(kind), _) => format!("use the {kind} operations at {path}/crdt/KEY"),
+    }
+}

@@ -1,0 +1,162 @@
+//! Structured details of rejected requests, from which each interface builds its own hint.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::bucket::BucketKind;
+
+/// Formats an error message: the condition and its facts, followed by at most one hint.
+#[must_use]
+pub fn with_hint(error: impl fmt::Display, hint: Option<impl fmt::Display>) -> String {
+    match hint {
+        Some(hint) => format!("{error}; {hint}"),
+        None => error.to_string(),
+    }
+}
+
+/// A resource that a request refers to but that does not exist.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum MissingResource {
+    /// A bucket that must be created before the request can succeed.
+    Bucket(String, MissingBucketCause),
+    /// A replica set, by name.
+    ReplicaSet(String),
+    /// A superseded bucket generation, by name.
+    Generation(String),
+    /// Any other resource. Holds the complete message.
+    Other(String),
+}
+
+/// Why a bucket is considered missing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum MissingBucketCause {
+    /// It was created explicitly and later dropped.
+    Dropped,
+    /// The request requires an explicitly created bucket.
+    NotCreated,
+    /// The cluster does not create buckets on first write.
+    AutoCreateDisabled,
+}
+
+impl fmt::Display for MissingResource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bucket(name, cause) => {
+                let cause = match cause {
+                    MissingBucketCause::Dropped => "was dropped",
+                    MissingBucketCause::NotCreated => "was not created explicitly",
+                    MissingBucketCause::AutoCreateDisabled => {
+                        "was not created explicitly, and auto_create_buckets is false"
+                    }
+                };
+                write!(f, "bucket not found: '{name}' {cause}")
+            }
+            Self::ReplicaSet(name) => write!(f, "replica set not found: '{name}'"),
+            Self::Generation(name) => write!(f, "superseded generation not found: '{name}'"),
+            Self::Other(message) => f.write_str(message),
+        }
+    }
+}
+
+/// An operation that the target bucket does not support.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct BucketMismatch {
+    /// The bucket name.
+    pub bucket: String,
+    /// The bucket's kind, or `None` if it was never created or written to.
+    pub actual: Option<BucketKind>,
+    /// What the operation requires.
+    pub required: BucketRequirement,
+}
+
+/// What an operation requires of its bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum BucketRequirement {
+    /// A kind that supports the operation, such as this one.
+    Kind(BucketKind),
+    /// Lock support: linearizable consistency and opaque values.
+    Locks,
+}
+
+impl fmt::Display for BucketMismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use BucketRequirement::{Kind, Locks};
+        let bucket = &self.bucket;
+        match (self.actual, self.required) {
+            (None, Kind(kind)) => write!(
+                f,
+                "bucket '{bucket}' was not created: the operation requires kind {kind}"
+            ),
+            (None, Locks) => write!(
+                f,
+                "bucket '{bucket}' was not created: locks require a linearizable bucket"
+            ),
+            (Some(kind), Kind(_)) => write!(f, "wrong bucket kind: '{bucket}' has kind {kind}"),
+            (Some(BucketKind::Register | BucketKind::Lww), Locks) => write!(
+                f,
+                "locks not supported: bucket '{bucket}' is not linearizable"
+            ),
+            (Some(kind), Locks) => {
+                write!(f, "locks not supported: bucket '{bucket}' has kind {kind}")
+            }
+        }
+    }
+}
+
+/// A schema or layout change that requires operator action.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct BlockedChange {
+    /// What blocks the change.
+    pub blocker: ChangeBlocker,
+    /// The condition and its facts, without a hint.
+    pub message: String,
+}
+
+/// What blocks a schema or layout change.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum ChangeBlocker {
+    /// The bucket inherits its replication from the replica set with this name.
+    InheritedReplication(String),
+    /// The change is based on an outdated layout.
+    StaleLayout,
+    /// Earlier layout changes must complete first.
+    ChangeInProgress,
+    /// The cluster's feature level is too low.
+    FeatureLevel,
+    /// Too few nodes can vote on the layout.
+    MissingVoters,
+    /// The change may lose acknowledged writes or an earlier layout.
+    DataLoss,
+    /// A bucket's quorum would exceed its replication factor.
+    BucketQuorum,
+    /// Some buckets would lose their last region.
+    LastRegion,
+}
+
+impl ChangeBlocker {
+    /// Whether the change conflicts with the current state, as opposed to being unsafe in itself.
+    pub(crate) fn is_conflict(&self) -> bool {
+        !matches!(self, Self::DataLoss | Self::BucketQuorum | Self::LastRegion)
+    }
+
+    pub(crate) fn default_hint(&self) -> &'static str {
+        match self {
+            Self::InheritedReplication(_) => "alter the replica set instead",
+            Self::StaleLayout => "plan the change again",
+            Self::ChangeInProgress => "retry when the layout change is complete",
+            Self::FeatureLevel => "upgrade the cluster first",
+            Self::MissingVoters | Self::DataLoss => "bring the missing nodes back",
+            Self::BucketQuorum => "lower the bucket's quorum first",
+            Self::LastRegion => "keep a node in one of their regions",
+        }
+    }
+}
