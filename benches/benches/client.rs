@@ -91,7 +91,7 @@ async fn act(client: &Client, kind: Kind, writes: bool, number: u64) -> Result<(
             .await
             .map(drop)
     } else {
-        client.bucket(bucket).show(key).await.map(drop)
+        client.bucket(bucket).get_crdt(key).await.map(drop)
     }
 }
 

@@ -33,7 +33,7 @@ fn run_app(dir: &Path, rounds: &AtomicUsize, stop: &AtomicBool) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().build().unwrap().block_on(async {
         let config = ClientConfig::load(dir.join("app/client.toml")).unwrap();
-        let client = Client::connect_within(config, START_MAX).await.unwrap();
+        let client = Client::connect_timeout(config, START_MAX).await.unwrap();
         while !stop.load(Ordering::Relaxed) {
             let key = rounds.fetch_add(1, Ordering::Relaxed).to_string();
             client.bucket("b").put(key.as_str(), "v").await.unwrap();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
-use quorate_client::{Client, ClientConfig, Entry, Found, Mirror, Watch, WatchEvent};
+use quorate_client::{Client, ClientConfig, Entry, Mirror, Object, Watch, WatchEvent};
 use quorate_protocol::{
     Answer, Header, LongPoll, NotifyAction, NotifyRequest, Position, Request, Topic,
 };
@@ -151,7 +151,7 @@ fn of_item(item: &Json) -> (String, Json) {
 }
 
 fn of_entry(entry: Entry) -> (String, Json) {
-    let value = match Found::try_from(entry.clone()) {
+    let value = match Object::try_from(entry.clone()) {
         Ok(found) => {
             let data = found.siblings.iter().map(|sibling| &sibling.value.data);
             data.map(|data| String::from_utf8_lossy(data)).collect()
@@ -183,7 +183,7 @@ pub(crate) fn read_strictly(cluster: &Cluster, bucket: &str, prefix: &str) -> Op
 /// A Rust client with this configuration, and the runtime of its tasks.
 pub(crate) fn connect(config: impl AsRef<std::path::Path>) -> (Runtime, Client) {
     let (runtime, config) = (Runtime::new().unwrap(), ClientConfig::load(config).unwrap());
-    let client = runtime.block_on(Client::connect_within(config, START_MAX));
+    let client = runtime.block_on(Client::connect_timeout(config, START_MAX));
     (runtime, client.unwrap())
 }
 

@@ -157,7 +157,7 @@ fn report() {
 fn client() {
     let layers = &[
         "local refusal unsent value",
-        "budget config latency lifetime liveness op_id quorum session",
+        "budget config latency liveness op_id quorum session ttl",
         "error regions",
         "client_metrics entry explain routing",
         "link",

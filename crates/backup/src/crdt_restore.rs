@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Error, Quorum, Refusal, Shown};
+use quorate_client::{Client, CrdtValue, Error, Quorum, Refusal};
 use quorate_crdt::Value;
 use quorate_protocol::{BucketAction, BucketKind, CLUSTER_BUCKET};
 
@@ -98,8 +98,8 @@ impl CrdtRestore {
     ) -> Result<Outcome, Error> {
         let bucket = client.bucket(name);
         let refused = |why: &str| Outcome::Refused(format!("'{key}' of '{name}': {why}"));
-        let shown = bucket.show(key).r(Quorum::Majority).await?;
-        let present = shown.as_ref().map(Shown::typed);
+        let shown = bucket.get_crdt(key).r(Quorum::Majority).await?;
+        let present = shown.as_ref().map(CrdtValue::typed);
         if present.is_some() && now_ms >= self.merges_until_ms {
             return Ok(Outcome::Present);
         }
@@ -114,13 +114,13 @@ impl CrdtRestore {
             change = change.ttl(lifetime(stored.expires_ms));
         }
         if operation.counts() {
-            change = change.op_id(self.op_id.as_str()).again();
+            change = change.op_id(self.op_id.as_str()).retry();
         }
         if operation.assigns() && failed_conditions < FAILED_CONDITIONS_MAX {
             change = change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()));
         }
         let after = change.return_body().await?;
-        Ok(if after.as_ref().map(Shown::typed) != present {
+        Ok(if after.as_ref().map(CrdtValue::typed) != present {
             Outcome::Written
         } else if present.is_some() {
             Outcome::Present

@@ -124,7 +124,7 @@ impl ClusterReader {
         let mut retries = Retries::new(self.attempts);
         loop {
             let options = self.options();
-            let read = self.client.bucket(bucket).entry(key).options(options);
+            let read = self.client.bucket(bucket).get_entry(key).options(options);
             match read.await {
                 Ok(entry) => return Ok(entry.map(StoredContent::from)),
                 Err(error) if retries.wait(&error).await => {}

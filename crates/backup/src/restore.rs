@@ -362,7 +362,7 @@ async fn write_once(
     reads_first: bool,
 ) -> Result<Outcome, ClientError> {
     let target = client.bucket(bucket);
-    if reads_first && target.entry(key).r(Quorum::Majority).await?.is_some() {
+    if reads_first && target.get_entry(key).r(Quorum::Majority).await?.is_some() {
         return Ok(Outcome::Present);
     }
     match content {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Entry, Error, Shown, Sibling, internal};
+use quorate_client::{Client, CrdtValue, Entry, Error, Sibling, internal};
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
@@ -207,7 +207,7 @@ pub async fn change_crdt(
 ) -> Result<Result<bool, Error>, String> {
     let lifetime = lifetime(*expires_ms);
     for round in 0..ROUNDS_MAX {
-        let show = client.bucket(bucket).show(key).r(Quorum::Majority);
+        let show = client.bucket(bucket).get_crdt(key).r(Quorum::Majority);
         let fetched = match show.timeout(timeout).await {
             Ok(fetched) => fetched,
             Err(error) => return Ok(Err(error)),
@@ -255,10 +255,10 @@ pub async fn change_crdt(
             id.update(&[round]);
             id.update(&operation.encode());
             id.update(&before.as_ref().map(TypedValue::encode).unwrap_or_default());
-            change = change.op_id(id.finalize().to_hex().as_str()).again();
+            change = change.op_id(id.finalize().to_hex().as_str()).retry();
         }
         match change.await {
-            Ok(shown) if shown.as_ref().map(Shown::typed) == before.as_ref() => {}
+            Ok(shown) if shown.as_ref().map(CrdtValue::typed) == before.as_ref() => {}
             Ok(_) => return Ok(Ok(true)),
             Err(error) => return Ok(Err(error)),
         }

@@ -94,7 +94,7 @@ async fn contents(client: &Client, buckets: &[&str]) -> BTreeMap<String, String>
         let kind = bucket.properties().await.unwrap().kind();
         for key in bucket.keys().r(Quorum::All).await.unwrap() {
             let content = if matches!(kind, Some(Kind::Counter | Kind::Set | Kind::Map)) {
-                let shown = bucket.show(&key).await.unwrap().unwrap();
+                let shown = bucket.get_crdt(&key).await.unwrap().unwrap();
                 format!("{} until {:?}", shown.typed().to_json(), shown.expires_ms)
             } else {
                 let found = bucket.get(&key).await.unwrap().unwrap();
@@ -387,7 +387,7 @@ async fn an_import_of_a_set_also_sets_its_expiry() {
         stored.expires_ms = hours.map(|hours| now_ms + hours * 3_600_000);
         assert!(import(&stored).await);
         assert!(!import(&stored).await, "nothing is left to change");
-        let shown = tags.show("photo").await.unwrap().unwrap();
+        let shown = tags.get_crdt("photo").await.unwrap().unwrap();
         assert_eq!(
             (shown.typed(), shown.expires_ms),
             (&stored.value, stored.expires_ms)

@@ -4,7 +4,7 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{Bucket, Error, ExplainRequest, Explained};
+use quorate_client::{Bucket, Error, ExplainOutput, ExplainRequest};
 use quorate_protocol::{BucketAction, BucketKind, Explanation, Options, TIMEOUT_DEFAULT};
 
 use crate::explain;
@@ -58,7 +58,7 @@ impl KeyArgs {
     ) -> Result<(T, Option<Explanation>), Failure>
     where
         R: IntoFuture<Output = Result<T, Error>>,
-        ExplainRequest<R>: IntoFuture<Output = Explained<T>>,
+        ExplainRequest<R>: IntoFuture<Output = ExplainOutput<T>>,
     {
         let options = Options {
             sloppy: self.sloppy,

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use quorate_protocol::{Action, Answer, KeyWrite, Request, Write};
 
 use crate::bucket::Bucket;
-use crate::crdt::ChangeRequest;
+use crate::crdt::CrdtUpdateRequest;
 use crate::entry::Entry;
 use crate::error::Error;
-use crate::explain::Explained;
+use crate::explain::ExplainOutput;
 use crate::fencing::fenced;
-use crate::requests::{Draft, awaited, unexpected};
+use crate::requests::{RequestBuilder, awaited, unexpected};
 use crate::writes::{DeleteRequest, PutRequest, write_options};
 
 /// Several writes to one group under construction: await it to send them. Either all of them
@@ -23,13 +23,13 @@ use crate::writes::{DeleteRequest, PutRequest, write_options};
 /// happen or none.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct BatchRequest(Draft<Write>, Bucket);
+pub struct BatchRequest(RequestBuilder<Write>, Bucket);
 
 /// A write that can be part of a batch: a [`PutRequest`], a [`DeleteRequest`] or a
-/// [`ChangeRequest`].
-pub trait BatchedWrite: sealed::Sealed {}
+/// [`CrdtUpdateRequest`].
+pub trait BatchOperation: sealed::Sealed {}
 
-impl<W: sealed::Sealed> BatchedWrite for W {}
+impl<W: sealed::Sealed> BatchOperation for W {}
 
 mod sealed {
     use quorate_protocol::Write;
@@ -43,7 +43,7 @@ mod sealed {
 }
 
 /// The write, unless it has an option that only the whole batch can have.
-fn part_of_batch(mut draft: Draft<Write>) -> Result<Write, Error> {
+fn part_of_batch(mut draft: RequestBuilder<Write>) -> Result<Write, Error> {
     let of_batch = ["r", "pr", "w", "pw", "dw", "sloppy", "timeout"];
     if let Some(option) = of_batch.into_iter().find(|option| draft.is_given(option)) {
         draft.refuse(format!(
@@ -71,7 +71,7 @@ impl sealed::Sealed for DeleteRequest {
     }
 }
 
-impl<R> sealed::Sealed for ChangeRequest<R> {
+impl<R> sealed::Sealed for CrdtUpdateRequest<R> {
     fn into_write(self) -> Result<Write, Error> {
         part_of_batch(self.0)
     }
@@ -91,14 +91,14 @@ impl Bucket {
     /// # }
     /// ```
     pub fn batch(&self) -> BatchRequest {
-        let draft = Draft::new(self.client.clone(), Write::default());
+        let draft = RequestBuilder::new(self.client.clone(), Write::default());
         BatchRequest(draft, self.clone())
     }
 }
 
 impl BatchRequest {
     /// Adds a write. The batch is refused if the write has quorums or a timeout of its own.
-    pub fn write(mut self, write: impl BatchedWrite) -> Self {
+    pub fn write(mut self, write: impl BatchOperation) -> Self {
         match write.into_write() {
             Ok(write) => self.0.request.keys.extend(write.keys),
             Err(error) => self.0.refuse(error.to_string()),
@@ -119,10 +119,10 @@ impl BatchRequest {
 
     write_options!();
 
-    async fn run(mut self) -> Explained<Vec<Option<Bytes>>> {
+    async fn run(mut self) -> ExplainOutput<Vec<Option<Bytes>>> {
         self.0.check_options();
         if self.0.request.keys.is_empty() {
-            return Explained::unsent(self.0.checked().map(|_| Vec::new()));
+            return ExplainOutput::unsent(self.0.checked().map(|_| Vec::new()));
         }
         let explained = self.0.send(Request::Write).await;
         explained.and_then(|answer| match answer {

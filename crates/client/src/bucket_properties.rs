@@ -7,9 +7,9 @@ use quorate_protocol::{Answer, BucketAction, BucketKind, PropertyChanges, Reques
 use crate::bucket::Bucket;
 use crate::client::Client;
 use crate::error::Error;
-use crate::lifetime::Lifetime;
 use crate::quorum::IntoQuorum;
 use crate::requests::{given_twice, unexpected};
+use crate::ttl::Ttl;
 
 /// The kind of the values in a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -146,7 +146,8 @@ impl BucketDescription {
     }
 }
 
-/// The properties that a program needs in a bucket: call [`BucketSetup::ensure`] to set them.
+/// The properties that a program needs in a bucket: call [`EnsureBucketRequest::ensure`] to
+/// set them.
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -163,17 +164,17 @@ impl BucketDescription {
 /// ```
 #[must_use = "`ensure` creates or changes the bucket"]
 #[derive(Clone, Debug)]
-pub struct BucketSetup {
+pub struct EnsureBucketRequest {
     bucket: Bucket,
     properties: PropertyChanges,
     /// The first invalid argument, which `ensure` reports.
     invalid: Option<String>,
 }
 
-/// Defines a method for each property. The one of [`Bucket`] begins a [`BucketSetup`].
+/// Defines a method for each property. The one of [`Bucket`] begins a [`EnsureBucketRequest`].
 macro_rules! properties {
     ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) => $converted:expr;)*) => {
-        impl BucketSetup {
+        impl EnsureBucketRequest {
             $($(#[$doc])*
             pub fn $name(mut self, $value: $type) -> Self {
                 let converted: Result<_, String> = $converted;
@@ -190,10 +191,10 @@ macro_rules! properties {
             })*
         }
 
-        /// The properties of a bucket. [`BucketSetup::ensure`] sets them.
+        /// The properties of a bucket. [`EnsureBucketRequest::ensure`] sets them.
         impl Bucket {
             $($(#[$doc])*
-            pub fn $name(&self, $value: $type) -> BucketSetup {
+            pub fn $name(&self, $value: $type) -> EnsureBucketRequest {
                 self.setup().$name($value)
             })*
         }
@@ -252,7 +253,7 @@ properties! {
 
     /// The time to live of values whose put does not set one. Only buckets of kind
     /// [`Register`](crate::Kind::Register) can have this.
-    ttl(ttl: impl Into<Lifetime>) => Ok(ttl.into().0);
+    ttl(ttl: impl Into<Ttl>) => Ok(ttl.into().0);
 
     /// Whether other nodes may replace unreachable primaries, if a request does not say so.
     sloppy(is_sloppy: bool) => Ok(is_sloppy);
@@ -263,7 +264,7 @@ properties! {
     local_conditions(are_local: bool) => Ok(are_local);
 }
 
-impl BucketSetup {
+impl EnsureBucketRequest {
     /// Creates the bucket, or changes it, unless it has these properties. An existing bucket keeps
     /// its other properties. This needs the role `buckets` only if something has to be changed.
     ///
@@ -318,8 +319,8 @@ fn has(known: &quorate_protocol::BucketDescription, wanted: &PropertyChanges) ->
 /// Managing the bucket. Each method sends one request at a time. If the future of a change is
 /// dropped before it is ready, the change may happen or not.
 impl Bucket {
-    fn setup(&self) -> BucketSetup {
-        BucketSetup {
+    fn setup(&self) -> EnsureBucketRequest {
+        EnsureBucketRequest {
             bucket: self.clone(),
             properties: PropertyChanges::default(),
             invalid: None,
@@ -327,11 +328,11 @@ impl Bucket {
     }
 
     /// Creates the bucket if it is missing. To set properties, begin with [`Bucket::kind`],
-    /// [`Bucket::ttl`] or another one, and end with [`BucketSetup::ensure`].
+    /// [`Bucket::ttl`] or another one, and end with [`EnsureBucketRequest::ensure`].
     ///
     /// # Errors
     ///
-    /// As [`BucketSetup::ensure`].
+    /// As [`EnsureBucketRequest::ensure`].
     pub async fn ensure(&self) -> Result<Bucket, Error> {
         self.setup().ensure().await
     }

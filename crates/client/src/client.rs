@@ -176,7 +176,7 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
     /// let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    /// client.traced(traceparent)?.bucket("users").put("ada", "countess").await?;
+    /// client.with_traceparent(traceparent)?.bucket("users").put("ada", "countess").await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -184,7 +184,7 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::InvalidRequest`] if the text is not the value of such a header.
-    pub fn traced(&self, traceparent: &str) -> Result<Client, Error> {
+    pub fn with_traceparent(&self, traceparent: &str) -> Result<Client, Error> {
         let trace = traceparent.parse();
         Ok(Client {
             trace: Some(trace.map_err(|reason| Error::InvalidRequest { reason })?),

@@ -60,7 +60,7 @@ impl Client {
         C: TryInto<ClientConfig>,
         Error: From<C::Error>,
     {
-        Client::connect_within(config.try_into()?, CONNECT_TIMEOUT).await
+        Client::connect_timeout(config.try_into()?, CONNECT_TIMEOUT).await
     }
 
     /// Like [`Client::connect`], with another timeout.
@@ -68,7 +68,7 @@ impl Client {
     /// # Errors
     ///
     /// As [`Client::connect`].
-    pub async fn connect_within(config: ClientConfig, within: Duration) -> Result<Client, Error> {
+    pub async fn connect_timeout(config: ClientConfig, within: Duration) -> Result<Client, Error> {
         let deadline = deadline(Some(within));
         let client = Client::connect_to_first(config, within).await?;
         client.find_nearest_region(deadline).await;
@@ -86,7 +86,7 @@ impl Client {
         Client::open(config, CONNECT_TIMEOUT, DefaultLocalRegion::FirstEndpoint).await
     }
 
-    /// Like [`Client::connect_within`], without the search for the nearest region. So the first
+    /// Like [`Client::connect_timeout`], without the search for the nearest region. So the first
     /// request goes to the endpoint that has answered.
     ///
     /// # Errors

@@ -2,9 +2,9 @@
 
 use quorate_crdt::{Bound, Operation, Value};
 
-use crate::crdt::{ChangeRequest, Changed, without_value};
+use crate::crdt::{CrdtUpdate, CrdtUpdateRequest, without_value};
 use crate::error::Error;
-use crate::explain::Explained;
+use crate::explain::ExplainOutput;
 use crate::fencing::fenced;
 use crate::requests::{CONTEXT, awaited};
 use crate::value_path::{ValuePath, within};
@@ -18,20 +18,21 @@ impl Counter {
     /// sends an operation without a `ttl` again, and it counts once. Clones of the returned request
     /// count once together.
     ///
-    /// The answer is the new number. [`min`](ChangeRequest::min) and [`max`](ChangeRequest::max)
+    /// The answer is the new number. [`min`](CrdtUpdateRequest::min)
+    /// and [`max`](CrdtUpdateRequest::max)
     /// limit it.
-    pub fn add(&self, by: i64) -> ChangeRequest<Counted> {
+    pub fn add(&self, by: i64) -> CrdtUpdateRequest<Increment> {
         let change = self.0.change(Operation::Increment(by));
         change.counting(self.clone(), by)
     }
 
     /// Adds 1.
-    pub fn incr(&self) -> ChangeRequest<Counted> {
+    pub fn incr(&self) -> CrdtUpdateRequest<Increment> {
         self.add(1)
     }
 
     /// Subtracts 1.
-    pub fn decr(&self) -> ChangeRequest<Counted> {
+    pub fn decr(&self) -> CrdtUpdateRequest<Increment> {
         self.add(-1)
     }
 
@@ -51,8 +52,8 @@ impl Counter {
     ///
     /// # Errors
     ///
-    /// The errors of any read. [`Error::Unreadable`] if the bucket has another kind, or if the
-    /// value exceeds 64 bits. [`Bucket::show`](crate::Bucket::show) returns any value.
+    /// The errors of any read. [`Error::Decode`] if the bucket has another kind, or if the
+    /// value exceeds 64 bits. [`Bucket::get_crdt`](crate::Bucket::get_crdt) returns any value.
     pub async fn get(&self) -> Result<i64, Error> {
         self.number_of(self.0.read().await?)
     }
@@ -69,7 +70,7 @@ impl Counter {
     }
 
     /// Resets the counter: removes the additions that a read quorum sees.
-    pub fn delete(&self) -> ChangeRequest {
+    pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
@@ -79,23 +80,23 @@ impl Counter {
 ///
 /// In a linearizable bucket, it is the number right after this addition. If the answer is lost,
 /// the request therefore fails with an unknown outcome. A clone with
-/// [`again`](ChangeRequest::again) counts once, but may return a later number.
+/// [`retry`](CrdtUpdateRequest::retry) counts once, but may return a later number.
 #[derive(Clone, Debug)]
-pub struct Counted {
+pub struct Increment {
     counter: Counter,
     by: i64,
 }
 
-impl ChangeRequest<Changed> {
+impl CrdtUpdateRequest<CrdtUpdate> {
     /// The same request, which returns the new number of this counter.
-    fn counting(mut self, counter: Counter, by: i64) -> ChangeRequest<Counted> {
+    fn counting(mut self, counter: Counter, by: i64) -> CrdtUpdateRequest<Increment> {
         self.0.request.options.return_body = true;
         self.0.forbid(CONTEXT, "an addition removes nothing");
-        ChangeRequest(self.0, Counted { counter, by })
+        CrdtUpdateRequest(self.0, Increment { counter, by })
     }
 }
 
-impl ChangeRequest<Counted> {
+impl CrdtUpdateRequest<Increment> {
     /// Adds only if the result is at least `min`. For example, `decr().min(0)` reserves an item
     /// that is in stock.
     ///
@@ -106,7 +107,8 @@ impl ChangeRequest<Counted> {
         self.bound(Bound::Min(min))
     }
 
-    /// Adds only if the result is at most `max`, in the same way as [`min`](ChangeRequest::min). An
+    /// Adds only if the result is at most `max`, in the same way as
+    /// [`min`](CrdtUpdateRequest::min). An
     /// addition has one bound, and is refused if it has two.
     ///
     /// This allows an address 5 requests a minute:
@@ -140,9 +142,9 @@ impl ChangeRequest<Counted> {
         self
     }
 
-    async fn run(self) -> Explained<i64> {
+    async fn run(self) -> ExplainOutput<i64> {
         let counter = self.1.counter.clone();
-        let Explained {
+        let ExplainOutput {
             result,
             explanation,
             token,
@@ -153,7 +155,7 @@ impl ChangeRequest<Counted> {
             Ok(None) => counter.get().await.map_err(without_value),
             Err(error) => Err(error),
         };
-        Explained {
+        ExplainOutput {
             result,
             explanation,
             token,
@@ -161,5 +163,5 @@ impl ChangeRequest<Counted> {
     }
 }
 
-awaited!(ChangeRequest<Counted> => i64);
-fenced!(ChangeRequest<Counted> => i64);
+awaited!(CrdtUpdateRequest<Increment> => i64);
+fenced!(CrdtUpdateRequest<Increment> => i64);

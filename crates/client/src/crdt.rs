@@ -7,11 +7,11 @@ use quorate_crdt::Operation;
 use quorate_protocol::{Action, Change, KeyAnswer, Options, Write};
 
 use crate::bucket::Bucket;
-use crate::entry::{Entry, Shown};
+use crate::entry::{CrdtValue, Entry};
 use crate::error::Error;
-use crate::explain::Explained;
+use crate::explain::ExplainOutput;
 use crate::fencing::fenced;
-use crate::requests::{Draft, TTL, awaited};
+use crate::requests::{RequestBuilder, TTL, awaited};
 use crate::writes::{conditions, ttl, write_options};
 
 /// An operation on a counter, set or map under construction: await it to send it.
@@ -20,19 +20,21 @@ use crate::writes::{conditions, ttl, write_options};
 /// adds to counters and has no [`ttl`](Self::ttl). It counts once. If the future is dropped before
 /// it is ready, the operation may happen or not.
 ///
-/// `R` says what the answer is: [`Counted`](crate::Counted) for an addition to a counter, and else
-/// [`Changed`].
+/// `R` says what the answer is: [`Increment`](crate::Increment) for an addition to a counter,
+/// and else
+/// [`CrdtUpdate`].
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct ChangeRequest<R = Changed>(pub(crate) Draft<Write>, pub(crate) R);
+pub struct CrdtUpdateRequest<R = CrdtUpdate>(pub(crate) RequestBuilder<Write>, pub(crate) R);
 
-/// The answer to an operation is `Option<Shown>`: the new value, if the request asks for it with
-/// [`return_body`](ChangeRequest::return_body), and if there is one.
+/// The answer to an operation is `Option<CrdtValue>`: the new value, if the request asks for
+/// it with
+/// [`return_body`](CrdtUpdateRequest::return_body), and if there is one.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Changed;
+pub struct CrdtUpdate;
 
-impl<R> ChangeRequest<R> {
+impl<R> CrdtUpdateRequest<R> {
     write_options!();
     conditions!();
     ttl!();
@@ -44,7 +46,8 @@ impl<R> ChangeRequest<R> {
     }
 
     /// Replaces the generated id by which a counter recognises the operation. If it may have been
-    /// sent before under this id, also call [`again`](ChangeRequest::again). An operation without
+    /// sent before under this id, also call [`retry`](CrdtUpdateRequest::retry). An
+    /// operation without
     /// an increment refuses both.
     pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
         self.0.give("op_id");
@@ -54,8 +57,8 @@ impl<R> ChangeRequest<R> {
 
     /// Says that the operation may have been carried out before. After an unknown outcome, send a
     /// clone of the same request with this flag, and the operation counts once.
-    pub fn again(mut self) -> Self {
-        self.0.give("again");
+    pub fn retry(mut self) -> Self {
+        self.0.give("retry");
         self.change().again = true;
         self
     }
@@ -74,7 +77,7 @@ impl<R> ChangeRequest<R> {
         }
     }
 
-    pub(crate) async fn send(mut self) -> Explained<Option<Shown>> {
+    pub(crate) async fn send(mut self) -> ExplainOutput<Option<CrdtValue>> {
         let key = self.0.key().key.clone();
         let bucket = self.0.key().bucket.clone();
         let bucket = self.0.client.bucket(bucket);
@@ -83,7 +86,7 @@ impl<R> ChangeRequest<R> {
         if options.return_body && matches!(explained.result, Ok(KeyAnswer::Written { .. })) {
             // The coordinator could not show its copy, for example because it is recovering.
             let shown = bucket
-                .show(key)
+                .get_crdt(key)
                 .options(Options {
                     r: options.r.or(options.w),
                     ..Options::default()
@@ -93,7 +96,7 @@ impl<R> ChangeRequest<R> {
             return explained.and_then(|_| shown.map_err(without_value));
         }
         explained.and_then(|answer| match answer {
-            KeyAnswer::Found(content) => Shown::try_from(Entry::new(key, content)?).map(Some),
+            KeyAnswer::Found(content) => CrdtValue::try_from(Entry::new(key, content)?).map(Some),
             KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => Ok(None),
         })
     }
@@ -101,28 +104,28 @@ impl<R> ChangeRequest<R> {
 
 /// The error of a successful operation whose new value cannot be read.
 pub(crate) fn without_value(error: Error) -> Error {
-    Error::Unexpected {
+    Error::UnexpectedResponse {
         node: "the node".to_owned(),
         what: format!("without the new value, and it cannot be read: {error}"),
         write: true,
     }
 }
 
-impl ChangeRequest<Changed> {
-    async fn run(self) -> Explained<Option<Shown>> {
+impl CrdtUpdateRequest<CrdtUpdate> {
+    async fn run(self) -> ExplainOutput<Option<CrdtValue>> {
         self.send().await
     }
 }
 
-awaited!(ChangeRequest<Changed> => Option<Shown>);
-fenced!(ChangeRequest<Changed> => Option<Shown>);
+awaited!(CrdtUpdateRequest<CrdtUpdate> => Option<CrdtValue>);
+fenced!(CrdtUpdateRequest<CrdtUpdate> => Option<CrdtValue>);
 
 #[doc(hidden)]
 impl Bucket {
     /// Applies an operation to a counter, set or map of any kind.
     ///
     /// An operation that adds to a counter gets an id, by which the counter recognises a retry.
-    pub fn change(&self, key: impl Into<String>, operation: &Operation) -> ChangeRequest {
+    pub fn change(&self, key: impl Into<String>, operation: &Operation) -> CrdtUpdateRequest {
         let change = Change {
             operations: vec![operation.encode()],
             op_id: operation.counts().then(|| self.client.next_op_id()),
@@ -131,11 +134,11 @@ impl Bucket {
         let mut draft = self.write(key, Action::Change(change));
         if !operation.counts() {
             draft.forbid("op_id", "only increments have an id");
-            draft.forbid("again", "only increments have an id");
+            draft.forbid("retry", "only increments have an id");
         }
         if *operation == Operation::Delete {
             draft.forbid(TTL, "a delete leaves no value");
         }
-        ChangeRequest(draft, Changed)
+        CrdtUpdateRequest(draft, CrdtUpdate)
     }
 }

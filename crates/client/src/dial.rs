@@ -42,7 +42,7 @@ impl NodeDescription {
                 layout: Arc::new(layout),
                 not_ready,
             }),
-            Err(error) => Err(Error::Unexpected {
+            Err(error) => Err(Error::UnexpectedResponse {
                 node,
                 what: format!("with a layout that cannot be read ({error})"),
                 write: false,

@@ -6,10 +6,10 @@ use quorate_protocol::KeyContent;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
-use crate::value::{Found, Sibling, Value};
+use crate::value::{Object, Sibling, Value};
 
 /// A key, with what it holds. [`Entry::one`] and [`Entry::json`] return a single value.
-/// [`Found`] and [`Shown`] can be made from it with `try_from`, and have everything.
+/// [`Object`] and [`CrdtValue`] can be made from it with `try_from`, and have everything.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// The key.
@@ -47,7 +47,7 @@ impl Entry {
                 }
                 Err(error) => {
                     let reason = error.to_string();
-                    return Err(Error::Unreadable { key, reason });
+                    return Err(Error::Decode { key, reason });
                 }
             },
         };
@@ -62,15 +62,15 @@ impl Entry {
     ///
     /// # Errors
     ///
-    /// [`Error::Siblings`] with all values, if they differ. [`Error::Unreadable`] for a counter,
+    /// [`Error::Siblings`] with all values, if they differ. [`Error::Decode`] for a counter,
     /// set or map.
     pub fn one(&self) -> Result<Value, Error> {
         match &self.content {
             Content::Values(siblings) => {
-                let found = Found::new(&self.key, siblings.clone(), self.context.clone());
+                let found = Object::new(&self.key, siblings.clone(), self.context.clone());
                 found.one().cloned()
             }
-            Content::Crdt { .. } => Err(Error::Unreadable {
+            Content::Crdt { .. } => Err(Error::Decode {
                 key: self.key.clone(),
                 reason: "it is a counter, a set or a map: read it with `json`".to_owned(),
             }),
@@ -83,7 +83,7 @@ impl Entry {
     ///
     /// # Errors
     ///
-    /// As [`Entry::one`]. [`Error::Unreadable`] if the type cannot hold the content.
+    /// As [`Entry::one`]. [`Error::Decode`] if the type cannot hold the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         match &self.content {
             Content::Values(_) => parse(&self.key, &self.one()?),
@@ -92,7 +92,7 @@ impl Entry {
     }
 }
 
-impl Found {
+impl Object {
     /// The value, if there is only one. Equal siblings count as one value.
     ///
     /// # Errors
@@ -108,12 +108,12 @@ impl Found {
     }
 }
 
-impl TryFrom<Entry> for Found {
+impl TryFrom<Entry> for Object {
     type Error = Error;
 
     fn try_from(entry: Entry) -> Result<Self, Error> {
         match entry.content {
-            Content::Values(siblings) => Ok(Found::new(&entry.key, siblings, entry.context)),
+            Content::Values(siblings) => Ok(Object::new(&entry.key, siblings, entry.context)),
             Content::Crdt { .. } => Err(wrong_kind(entry.key, true)),
         }
     }
@@ -121,7 +121,7 @@ impl TryFrom<Entry> for Found {
 
 /// The result of reading a counter, set or map.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Shown {
+pub struct CrdtValue {
     key: String,
     pub(crate) value: TypedValue,
     /// The context of the read. An operation with this context removes only what was read.
@@ -130,14 +130,14 @@ pub struct Shown {
     pub expires_ms: Option<u64>,
 }
 
-impl Shown {
+impl CrdtValue {
     /// The value as a type of the program. The type is read as JSON. For a counter, it is a number.
     /// For a set, it is a list of texts. For a map, it is a type as for
     /// [`Map::get`](crate::Map::get).
     ///
     /// # Errors
     ///
-    /// [`Error::Unreadable`] if the type cannot hold the value.
+    /// [`Error::Decode`] if the type cannot hold the value.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         crdt_as_json(&self.key, &self.value)
     }
@@ -145,18 +145,18 @@ impl Shown {
 
 /// Converts a counter, set or map into a type of the program.
 fn crdt_as_json<T: DeserializeOwned>(key: &str, value: &TypedValue) -> Result<T, Error> {
-    serde_json::from_value(value.to_json()).map_err(|error| Error::Unreadable {
+    serde_json::from_value(value.to_json()).map_err(|error| Error::Decode {
         key: key.to_owned(),
         reason: error.to_string(),
     })
 }
 
-impl TryFrom<Entry> for Shown {
+impl TryFrom<Entry> for CrdtValue {
     type Error = Error;
 
     fn try_from(entry: Entry) -> Result<Self, Error> {
         match entry.content {
-            Content::Crdt { value, expires_ms } => Ok(Shown {
+            Content::Crdt { value, expires_ms } => Ok(CrdtValue {
                 key: entry.key,
                 value,
                 context: entry.context,
@@ -170,18 +170,18 @@ impl TryFrom<Entry> for Shown {
 /// The error for a read with the method for another kind of value.
 pub(crate) fn wrong_kind(key: String, is_crdt: bool) -> Error {
     let reason = if is_crdt {
-        "it is a counter, a set or a map: read it with `show`, or with `get` of the handles \
+        "it is a counter, a set or a map: read it with `get_crdt`, or with `get` of the handles \
          `counter`, `set` and `map`"
     } else {
         "it is not a counter, set or map: read it with `get`"
     };
     let reason = reason.to_owned();
-    Error::Unreadable { key, reason }
+    Error::Decode { key, reason }
 }
 
 /// Converts a JSON value into a type of the program.
 pub(crate) fn parse<T: DeserializeOwned>(key: &str, value: &Value) -> Result<T, Error> {
-    serde_json::from_slice(&value.data).map_err(|error| Error::Unreadable {
+    serde_json::from_slice(&value.data).map_err(|error| Error::Decode {
         key: key.to_owned(),
         reason: error.to_string(),
     })
@@ -193,8 +193,8 @@ mod tests {
 
     #[test]
     fn equal_siblings_count_as_one_value() {
-        assert_eq!(Found::of("k", &["a", "a"]).one().unwrap().data, "a");
-        let error = Found::of("k", &["a", "b"]).one().unwrap_err();
+        assert_eq!(Object::of("k", &["a", "a"]).one().unwrap().data, "a");
+        let error = Object::of("k", &["a", "b"]).one().unwrap_err();
         assert!(
             matches!(&error, Error::Siblings(found) if found.siblings.len() == 2),
             "{error}"

@@ -9,7 +9,7 @@ use quorate_protocol::{QuorumTimeout, outcome_text, with_hint};
 use crate::config::ConfigError;
 use crate::refusal::{Refusal, hint};
 use crate::unsent::Unsent;
-use crate::value::Found;
+use crate::value::Object;
 
 /// Why a request, or connecting to a cluster, failed.
 ///
@@ -28,13 +28,13 @@ use crate::value::Found;
 /// | `Refused`: `DiskFull` | no | no | Free disk space, or add nodes |
 /// | `Refused`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
-/// | `Lost`, `TimedOut` | yes | if it is a write | See below |
+/// | `ConnectionLost`, `TimedOut` | yes | if it is a write | See below |
 /// | `Contended` | yes | no | Retry, or use a counter, set or map |
 /// | `Locked` | yes | no | Retry, or wait longer |
 /// | `LockLost` | no | no | Verify the work, which may have run unprotected |
 /// | `Siblings` | no | no | Merge them with `resolve` or `update_json` |
-/// | `InvalidRequest`, `Unreadable` | no | no | Fix the application |
-/// | `Unexpected` | no | if it is a write | Use compatible releases of client and nodes |
+/// | `InvalidRequest`, `Decode` | no | no | Fix the application |
+/// | `UnexpectedResponse` | no | if it is a write | Use compatible releases of client and nodes |
 ///
 /// [`refusal`](Error::refusal) returns the reason for `Refused`.
 ///
@@ -107,7 +107,7 @@ pub enum Error {
     /// The connection broke after the request was sent.
     #[error("connection to {node} lost ({reason}); {}", outcome_text(*write))]
     #[non_exhaustive]
-    Lost {
+    ConnectionLost {
         /// The node, by name.
         node: String,
         /// Why the connection ended.
@@ -139,11 +139,11 @@ pub enum Error {
         .0.key(),
         .0.siblings.len()
     )]
-    Siblings(Found),
+    Siblings(Object),
     /// A value does not have the type that the program expects; nothing was changed.
     #[error("the value of '{key}' does not have the expected type: {reason}")]
     #[non_exhaustive]
-    Unreadable {
+    Decode {
         /// The key.
         key: String,
         /// Why it cannot be read.
@@ -175,7 +175,7 @@ pub enum Error {
     /// A node sent an answer that does not fit the request.
     #[error("unexpected response: {node} responded {what}; check client and server versions")]
     #[non_exhaustive]
-    Unexpected {
+    UnexpectedResponse {
         /// The node, by name.
         node: String,
         /// What the node answered.
@@ -214,9 +214,9 @@ impl Error {
     pub fn may_have_happened(&self) -> bool {
         match self {
             Error::QuorumTimeout { timeout, .. } => timeout.may_have_written,
-            Error::Lost { write, .. }
+            Error::ConnectionLost { write, .. }
             | Error::TimedOut { write, .. }
-            | Error::Unexpected { write, .. } => *write,
+            | Error::UnexpectedResponse { write, .. } => *write,
             Error::Config(_)
             | Error::Credentials { .. }
             | Error::Socket { .. }
@@ -224,7 +224,7 @@ impl Error {
             | Error::Refused { .. }
             | Error::InvalidRequest { .. }
             | Error::Siblings(_)
-            | Error::Unreadable { .. }
+            | Error::Decode { .. }
             | Error::Contended { .. }
             | Error::LockLost { .. }
             | Error::Locked { .. } => false,
@@ -240,7 +240,7 @@ impl Error {
             Error::Refused { refusal, .. } => Refusal::of(refusal).is_retryable(),
             Error::Unreachable { is_retryable, .. } => *is_retryable,
             Error::QuorumTimeout { .. }
-            | Error::Lost { .. }
+            | Error::ConnectionLost { .. }
             | Error::TimedOut { .. }
             | Error::Contended { .. }
             | Error::Locked { .. } => true,
@@ -249,9 +249,9 @@ impl Error {
             | Error::Socket { .. }
             | Error::InvalidRequest { .. }
             | Error::Siblings(_)
-            | Error::Unreadable { .. }
+            | Error::Decode { .. }
             | Error::LockLost { .. }
-            | Error::Unexpected { .. } => false,
+            | Error::UnexpectedResponse { .. } => false,
         }
     }
 
@@ -395,8 +395,8 @@ mod tests {
             Error::Credentials { reason: text() },
             Error::Socket { reason: text() },
             Error::InvalidRequest { reason: text() },
-            Error::Siblings(Found::of("k", &["a", "b"])),
-            Error::Unreadable {
+            Error::Siblings(Object::of("k", &["a", "b"])),
+            Error::Decode {
                 key: text(),
                 reason: text(),
             },
@@ -410,7 +410,7 @@ mod tests {
         for is in [false, true] {
             errors.push(unavailable(is));
             errors.push(quorum_timeout(is));
-            errors.push(Error::Lost {
+            errors.push(Error::ConnectionLost {
                 node: text(),
                 reason: text(),
                 write: is,
@@ -419,7 +419,7 @@ mod tests {
                 after: Duration::from_secs(5),
                 write: is,
             });
-            errors.push(Error::Unexpected {
+            errors.push(Error::UnexpectedResponse {
                 node: text(),
                 what: text(),
                 write: is,
@@ -442,15 +442,15 @@ mod tests {
             Error::Unreachable { .. } => "Unreachable",
             Error::Refused { .. } => return format!("{:?}", error.refusal().unwrap()),
             Error::QuorumTimeout { .. } => "QuorumTimeout",
-            Error::Lost { .. } => "Lost",
+            Error::ConnectionLost { .. } => "ConnectionLost",
             Error::TimedOut { .. } => "TimedOut",
             Error::InvalidRequest { .. } => "InvalidRequest",
             Error::Siblings(_) => "Siblings",
-            Error::Unreadable { .. } => "Unreadable",
+            Error::Decode { .. } => "Decode",
             Error::Contended { .. } => "Contended",
             Error::Locked { .. } => "Locked",
             Error::LockLost { .. } => "LockLost",
-            Error::Unexpected { .. } => "Unexpected",
+            Error::UnexpectedResponse { .. } => "UnexpectedResponse",
         };
         name.to_owned()
     }

@@ -13,7 +13,7 @@ use crate::client::{Client, ClusterView, deadline};
 use crate::client_metrics::RequestTimer;
 use crate::dial::{CONNECTION_ATTEMPT_DELAY, NodeDescription, find_node};
 use crate::error::Error;
-use crate::explain::{Explained, Explanation};
+use crate::explain::{ExplainOutput, Explanation};
 use crate::failover::Failover;
 use crate::latency::RpcKind;
 use crate::link::Link;
@@ -52,7 +52,7 @@ impl Client {
         &self,
         request: Request,
         timeout: Option<Duration>,
-    ) -> Explained<Answer> {
+    ) -> ExplainOutput<Answer> {
         let name = request.name();
         let span = tracing::debug_span!("quorate request", request = name, trace_id = field::Empty);
         let trace = match (self.trace, span.is_disabled()) {
@@ -92,7 +92,7 @@ impl Client {
         request: Request,
         timeout: Option<Duration>,
         trace: Option<Trace>,
-    ) -> Explained<Answer> {
+    ) -> ExplainOutput<Answer> {
         let Some((bucket, key)) = request.target() else {
             return self.execute(request, timeout, self.header(trace)).await;
         };
@@ -113,7 +113,7 @@ impl Client {
                         session.store(&bucket, &key, &sent, seen);
                         Ok(answer)
                     }
-                    Err(what) => Err(Error::Unexpected {
+                    Err(what) => Err(Error::UnexpectedResponse {
                         node: "the node".into(),
                         what,
                         write: request.is_write(),
@@ -158,7 +158,7 @@ impl Client {
         request: Request,
         timeout: Option<Duration>,
         header: Header,
-    ) -> Explained<Answer> {
+    ) -> ExplainOutput<Answer> {
         let deadline = deadline(timeout);
         let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT);
         let mut refreshed = 0;
@@ -221,7 +221,7 @@ impl Client {
                     continue;
                 }
             }
-            return Explained {
+            return ExplainOutput {
                 result,
                 explanation: progress.explanation.map(Explanation),
                 token: None,

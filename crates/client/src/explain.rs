@@ -9,7 +9,7 @@ use crate::error::Error;
 /// The result of a request, and an explanation of how it came about.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Explained<T> {
+pub struct ExplainOutput<T> {
     /// The result that the same request has without an explanation.
     pub result: Result<T, Error>,
     /// How the nodes handled the request. Failed requests have an explanation, too. `None` if no
@@ -20,10 +20,10 @@ pub struct Explained<T> {
     pub(crate) token: Option<u64>,
 }
 
-impl<T> Explained<T> {
+impl<T> ExplainOutput<T> {
     /// The result of a request that was not sent.
     pub(crate) fn unsent(result: Result<T, Error>) -> Self {
-        Explained {
+        ExplainOutput {
             result,
             explanation: None,
             token: None,
@@ -31,8 +31,11 @@ impl<T> Explained<T> {
     }
 
     /// Converts the result, and keeps the explanation and the token.
-    pub(crate) fn and_then<U>(self, convert: impl FnOnce(T) -> Result<U, Error>) -> Explained<U> {
-        Explained {
+    pub(crate) fn and_then<U>(
+        self,
+        convert: impl FnOnce(T) -> Result<U, Error>,
+    ) -> ExplainOutput<U> {
+        ExplainOutput {
             result: self.result.and_then(convert),
             explanation: self.explanation,
             token: self.token,

@@ -1,6 +1,6 @@
 //! Fencing tokens (Kleppmann, 2016): writes that return their position in the order of their key.
 
-use crate::explain::Explained;
+use crate::explain::ExplainOutput;
 
 /// The result of a write, with its fencing token. The method `fenced` of each write returns it.
 ///
@@ -13,13 +13,13 @@ use crate::explain::Explained;
 /// # }
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fenced<T> {
+pub struct FencedOutput<T> {
     /// The result that the same write has without `fenced`.
     pub value: T,
     token: Option<u64>,
 }
 
-impl<T> Fenced<T> {
+impl<T> FencedOutput<T> {
     /// The fencing token. It is greater than that of each earlier write to the same key, also
     /// across deletes. `None` unless the bucket is
     /// [linearizable](crate::Consistency::Linearizable).
@@ -29,11 +29,11 @@ impl<T> Fenced<T> {
     }
 }
 
-impl<T> Explained<T> {
+impl<T> ExplainOutput<T> {
     /// Adds the fencing token to the result.
-    pub(crate) fn fenced(self) -> Explained<Fenced<T>> {
+    pub(crate) fn fenced(self) -> ExplainOutput<FencedOutput<T>> {
         let token = self.token;
-        self.and_then(|value| Ok(Fenced { value, token }))
+        self.and_then(|value| Ok(FencedOutput { value, token }))
     }
 }
 
@@ -46,7 +46,8 @@ pub struct FencedRequest<R>(pub(crate) R);
 macro_rules! fenced {
     ($name:ty => $result:ty) => {
         impl $name {
-            /// Also returns the [fencing token](crate::Fenced::fencing_token) of the write. Call
+            /// Also returns the [fencing token](crate::FencedOutput::fencing_token) of the
+            /// write. Call
             /// this after all options.
             pub fn fenced(self) -> crate::fencing::FencedRequest<Self> {
                 crate::fencing::FencedRequest(self)
@@ -61,7 +62,7 @@ macro_rules! fenced {
         }
 
         impl std::future::IntoFuture for crate::fencing::FencedRequest<$name> {
-            type Output = Result<crate::fencing::Fenced<$result>, crate::error::Error>;
+            type Output = Result<crate::fencing::FencedOutput<$result>, crate::error::Error>;
             type IntoFuture = crate::requests::Pending<'static, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
@@ -72,7 +73,7 @@ macro_rules! fenced {
         impl std::future::IntoFuture
             for crate::explain::ExplainRequest<crate::fencing::FencedRequest<$name>>
         {
-            type Output = crate::explain::Explained<crate::fencing::Fenced<$result>>;
+            type Output = crate::explain::ExplainOutput<crate::fencing::FencedOutput<$result>>;
             type IntoFuture = crate::requests::Pending<'static, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {

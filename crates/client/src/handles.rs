@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::bucket::Bucket;
 use crate::counter::Counter;
-use crate::crdt::ChangeRequest;
+use crate::crdt::CrdtUpdateRequest;
 use crate::error::Error;
 use crate::value_path::ValuePath;
 
@@ -37,12 +37,15 @@ pub struct Set(ValuePath);
 
 impl Set {
     /// Adds an element.
-    pub fn add(&self, element: impl Into<String>) -> ChangeRequest {
+    pub fn add(&self, element: impl Into<String>) -> CrdtUpdateRequest {
         self.add_all([element])
     }
 
     /// Adds several elements in one change.
-    pub fn add_all(&self, elements: impl IntoIterator<Item = impl Into<String>>) -> ChangeRequest {
+    pub fn add_all(
+        &self,
+        elements: impl IntoIterator<Item = impl Into<String>>,
+    ) -> CrdtUpdateRequest {
         self.0.change(Operation::Change {
             add: elements.into_iter().map(Into::into).collect(),
             remove: Vec::new(),
@@ -50,7 +53,7 @@ impl Set {
     }
 
     /// Removes an element. If another client adds it at the same time, it stays.
-    pub fn remove(&self, element: impl Into<String>) -> ChangeRequest {
+    pub fn remove(&self, element: impl Into<String>) -> CrdtUpdateRequest {
         self.remove_all([element])
     }
 
@@ -58,7 +61,7 @@ impl Set {
     pub fn remove_all(
         &self,
         elements: impl IntoIterator<Item = impl Into<String>>,
-    ) -> ChangeRequest {
+    ) -> CrdtUpdateRequest {
         self.0.change(Operation::Change {
             add: Vec::new(),
             remove: elements.into_iter().map(Into::into).collect(),
@@ -69,7 +72,7 @@ impl Set {
     ///
     /// # Errors
     ///
-    /// The errors of any read. [`Error::Unreadable`] if the bucket has another kind.
+    /// The errors of any read. [`Error::Decode`] if the bucket has another kind.
     pub async fn get(&self) -> Result<BTreeSet<String>, Error> {
         match self.0.read().await? {
             Some(Value::Set(elements)) => Ok(elements),
@@ -79,7 +82,7 @@ impl Set {
     }
 
     /// Removes the elements that a read quorum sees.
-    pub fn delete(&self) -> ChangeRequest {
+    pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
@@ -139,12 +142,13 @@ impl Map {
     /// can hold a map that has only counters.
     ///
     /// The type is read as JSON. The name of each member ends with the kind of its field, such as
-    /// `visits_counter`. If the key is absent, the map has no members. [`Bucket::show`] returns the
+    /// `visits_counter`. If the key is absent, the map has no members. [`Bucket::get_crdt`]
+    /// returns the
     /// fields without conversion. Dropping the future leaves nothing behind.
     ///
     /// # Errors
     ///
-    /// The errors of any read. [`Error::Unreadable`] if the bucket has another kind, or if the type
+    /// The errors of any read. [`Error::Decode`] if the bucket has another kind, or if the type
     /// cannot hold the fields.
     pub async fn get<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let fields = match self.0.read().await? {
@@ -164,7 +168,7 @@ impl Map {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn update(&self, fields: &(impl Serialize + ?Sized)) -> ChangeRequest {
+    pub fn update(&self, fields: &(impl Serialize + ?Sized)) -> CrdtUpdateRequest {
         let operation = serde_json::to_value(fields)
             .map_err(|error| error.to_string())
             .and_then(|fields| {
@@ -175,7 +179,7 @@ impl Map {
     }
 
     /// Removes a field by its full name, such as `visits_counter`.
-    pub fn remove(&self, field: &str) -> ChangeRequest {
+    pub fn remove(&self, field: &str) -> CrdtUpdateRequest {
         self.changed(match field.parse() {
             Ok(field) => Ok(Operation::Update {
                 update: BTreeMap::new(),
@@ -186,7 +190,7 @@ impl Map {
     }
 
     /// Applies an operation, or refuses the request if it is invalid.
-    fn changed(&self, operation: Result<Operation, String>) -> ChangeRequest {
+    fn changed(&self, operation: Result<Operation, String>) -> CrdtUpdateRequest {
         match operation {
             Ok(operation) => self.0.change(operation),
             Err(reason) => self.0.change(Operation::Delete).refuse(reason),
@@ -194,7 +198,7 @@ impl Map {
     }
 
     /// Removes the fields that a read quorum sees, with what it sees in them.
-    pub fn delete(&self) -> ChangeRequest {
+    pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
@@ -205,7 +209,7 @@ pub struct Register(ValuePath);
 
 impl Register {
     /// Sets the text.
-    pub fn set(&self, text: impl Into<String>) -> ChangeRequest {
+    pub fn set(&self, text: impl Into<String>) -> CrdtUpdateRequest {
         self.0.change(Operation::Assign(text.into()))
     }
 
@@ -213,7 +217,7 @@ impl Register {
     ///
     /// # Errors
     ///
-    /// The errors of any read. [`Error::Unreadable`] if the bucket has another kind.
+    /// The errors of any read. [`Error::Decode`] if the bucket has another kind.
     pub async fn get(&self) -> Result<Option<String>, Error> {
         Ok(match self.0.read().await? {
             Some(Value::Register(text)) => Some(text),
@@ -222,7 +226,7 @@ impl Register {
     }
 
     /// Removes the field.
-    pub fn delete(&self) -> ChangeRequest {
+    pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
@@ -233,7 +237,7 @@ pub struct Flag(ValuePath);
 
 impl Flag {
     /// Sets the flag, or clears it.
-    pub fn set(&self, is_set: bool) -> ChangeRequest {
+    pub fn set(&self, is_set: bool) -> CrdtUpdateRequest {
         self.0.change(Operation::Flag(is_set))
     }
 
@@ -241,13 +245,13 @@ impl Flag {
     ///
     /// # Errors
     ///
-    /// The errors of any read. [`Error::Unreadable`] if the bucket has another kind.
+    /// The errors of any read. [`Error::Decode`] if the bucket has another kind.
     pub async fn get(&self) -> Result<bool, Error> {
         Ok(matches!(self.0.read().await?, Some(Value::Flag)))
     }
 
     /// Removes the field. This is the same as clearing the flag.
-    pub fn delete(&self) -> ChangeRequest {
+    pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }

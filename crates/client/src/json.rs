@@ -13,12 +13,12 @@ use crate::bucket::Bucket;
 use crate::client::deadline;
 use crate::entry::parse;
 use crate::error::Error;
-use crate::lifetime::Lifetime;
 use crate::quorum::IntoQuorum;
 use crate::reads::GetRequest;
 use crate::refusal::Refusal;
 use crate::requests::Pending;
-use crate::value::Found;
+use crate::ttl::Ttl;
+use crate::value::Object;
 use crate::writes::PutRequest;
 
 /// The upper bound of the random pause before the second attempt of an update. It doubles with each
@@ -116,10 +116,10 @@ impl Bucket {
     ///
     /// # Errors
     ///
-    /// The errors of any read or write. [`Error::Unreadable`] if a value is not JSON of this type.
+    /// The errors of any read or write. [`Error::Decode`] if a value is not JSON of this type.
     /// [`Error::Contended`] if other writes came first until the timeout ended. Nothing was stored
     /// in these two cases.
-    pub fn update_json<'a, T, R: Updated<T>>(
+    pub fn update_json<'a, T, R: UpdateOutput<T>>(
         &self,
         key: impl Into<String>,
         change: impl FnMut(Vec<T>) -> R + Send + 'a,
@@ -137,18 +137,18 @@ impl Bucket {
 
 /// What the function of an [update](Bucket::update_json) returns: the new value, or an `Option` of
 /// it.
-pub trait Updated<T> {
+pub trait UpdateOutput<T> {
     /// The value to store. `None` to store nothing.
     fn value(&self) -> Option<&T>;
 }
 
-impl<T> Updated<T> for T {
+impl<T> UpdateOutput<T> for T {
     fn value(&self) -> Option<&T> {
         Some(self)
     }
 }
 
-impl<T> Updated<T> for Option<T> {
+impl<T> UpdateOutput<T> for Option<T> {
     fn value(&self) -> Option<&T> {
         self.as_ref()
     }
@@ -262,7 +262,7 @@ impl<T, R> UpdateJsonRequest<'_, T, R> {
 
     /// How long the new value lives. The default is that of the bucket, even if the previous value
     /// had another one.
-    pub fn ttl(mut self, ttl: impl Into<Lifetime>) -> Self {
+    pub fn ttl(mut self, ttl: impl Into<Ttl>) -> Self {
         self.put = self.put.ttl(ttl);
         self
     }
@@ -282,7 +282,7 @@ impl<T, R> UpdateJsonRequest<'_, T, R> {
     }
 }
 
-impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R> {
+impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, T, R> {
     async fn run(mut self) -> Result<R, Error> {
         let deadline = deadline(self.timeout);
         match self.update(deadline, None).await {
@@ -370,7 +370,7 @@ impl<T, R> fmt::Debug for UpdateJsonRequest<'_, T, R> {
 impl<'a, T, R> IntoFuture for UpdateJsonRequest<'a, T, R>
 where
     T: Serialize + DeserializeOwned + Send + 'a,
-    R: Updated<T> + Send + 'a,
+    R: UpdateOutput<T> + Send + 'a,
 {
     type Output = Result<R, Error>;
     type IntoFuture = Pending<'a, Self::Output>;
@@ -380,7 +380,7 @@ where
     }
 }
 
-fn parse_all<T: DeserializeOwned>(found: &Found) -> Result<Vec<T>, Error> {
+fn parse_all<T: DeserializeOwned>(found: &Object) -> Result<Vec<T>, Error> {
     let siblings = found.siblings.iter();
     siblings
         .map(|sibling| parse(found.key(), &sibling.value))

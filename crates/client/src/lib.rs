@@ -37,7 +37,8 @@
 //!
 //! # Expiry
 //!
-//! Every kind of value can have a time to live. [`PutRequest::ttl`] and [`ChangeRequest::ttl`] set
+//! Every kind of value can have a time to live. [`PutRequest::ttl`] and
+//! [`CrdtUpdateRequest::ttl`] set
 //! it with a write, [`Bucket::expire`] without one, and [`GetRequest::touch`] with a read. If none
 //! of them is used, the property of the [bucket](Bucket::ttl) applies to new values.
 //!
@@ -67,7 +68,7 @@
 //!
 //! | method | requests at once | after the future was dropped |
 //! |---|---|---|
-//! | `get`, `get_json`, `show`, `entry`, and `get` of all handles | 1, and another one if the first node is slow | nothing remains |
+//! | `get`, `get_json`, `get_crdt`, `get_entry`, and `get` of all handles | 1, and another one if the first node is slow | nothing remains |
 //! | `keys`, `range` | 1 | nothing remains |
 //! | `put`, `put_json`, `delete` | 1 | the write may happen or not |
 //! | `add`, `incr`, `decr`, `remove`, `update`, `set` and `delete` of the handles | 1 | the operation may happen or not |
@@ -182,7 +183,6 @@ mod handles;
 pub mod internal;
 mod json;
 mod latency;
-mod lifetime;
 mod link;
 mod listing;
 mod liveness;
@@ -197,33 +197,34 @@ mod requests;
 mod retry;
 mod routing;
 mod session;
+mod ttl;
 mod unsent;
 mod value;
 mod value_path;
 mod watch;
 mod writes;
 
-pub use batch::{BatchRequest, BatchedWrite};
+pub use batch::{BatchOperation, BatchRequest};
 pub use bucket::Bucket;
-pub use bucket_properties::{BucketDescription, BucketSetup, Consistency, Kind};
+pub use bucket_properties::{BucketDescription, Consistency, EnsureBucketRequest, Kind};
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{ClientConfig, ConfigError, Pem};
-pub use counter::{Counted, Counter};
-pub use crdt::{ChangeRequest, Changed};
-pub use entry::{Entry, Shown};
+pub use counter::{Counter, Increment};
+pub use crdt::{CrdtUpdate, CrdtUpdateRequest};
+pub use entry::{CrdtValue, Entry};
 pub use error::Error;
-pub use explain::{ExplainRequest, Explained, Explanation};
-pub use fencing::{Fenced, FencedRequest};
+pub use explain::{ExplainOutput, ExplainRequest, Explanation};
+pub use fencing::{FencedOutput, FencedRequest};
 pub use handles::{Flag, Map, Register, Set};
-pub use json::{GetJsonRequest, UpdateJsonRequest, Updated};
-pub use lifetime::Lifetime;
+pub use json::{GetJsonRequest, UpdateJsonRequest, UpdateOutput};
 pub use listing::{Keys, Range};
 pub use lock::{Lock, LockRequest};
 pub use quorum::{IntoQuorum, Quorum};
-pub use reads::{GetRequest, ShowRequest};
+pub use reads::{GetCrdtRequest, GetRequest};
 pub use refusal::Refusal;
-pub use session::{Session, SessionError};
-pub use value::{Found, Sibling, Value};
+pub use session::{ParseSessionError, Session};
+pub use ttl::Ttl;
+pub use value::{Object, Sibling, Value};
 pub use watch::{Mirror, Watch, WatchEvent};
 pub use writes::{DeleteRequest, ExpireRequest, PutRequest};

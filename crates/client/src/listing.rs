@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::bucket::Bucket;
 use crate::entry::Entry;
 use crate::error::Error;
-use crate::requests::{Draft, Pending, options, unexpected};
+use crate::requests::{Pending, RequestBuilder, options, unexpected};
 
 /// How often a page is requested while its errors are temporary, and the first pause between two
 /// attempts. The pause doubles each time. The attempts take some seconds together, and by then the
@@ -31,7 +31,7 @@ const LOG_AFTER: Duration = Duration::from_secs(4);
 /// errors. With [`Range::next`], it holds at most one page in memory.
 #[must_use = "keys are requested by `next`, or when this is awaited"]
 #[derive(Clone)]
-pub struct Range<T>(Draft<List>, Progress<T>);
+pub struct Range<T>(RequestBuilder<List>, Progress<T>);
 
 /// The keys of a bucket. See [`Bucket::keys`].
 pub type Keys = Range<String>;
@@ -46,7 +46,7 @@ struct Progress<T> {
 
 /// An item of a listing with values.
 fn entry(key: String, content: Option<KeyContent>) -> Result<Entry, Error> {
-    let content = content.ok_or_else(|| Error::Unexpected {
+    let content = content.ok_or_else(|| Error::UnexpectedResponse {
         node: "the node".to_owned(),
         what: format!("without the value of '{key}'"),
         write: false,
@@ -135,7 +135,7 @@ impl<T> Range<T> {
             keys_left: u64::MAX,
             to_item,
         };
-        let mut draft = Draft::new(bucket.client.clone(), request);
+        let mut draft = RequestBuilder::new(bucket.client.clone(), request);
         if bucket.client.is_in_session() {
             draft.refuse("listings do not support sessions: list without the session".to_owned());
         }

@@ -10,11 +10,11 @@ use quorate_protocol::{
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
-use crate::entry::{Entry, Shown, wrong_kind};
+use crate::entry::{CrdtValue, Entry, wrong_kind};
 use crate::error::Error;
-use crate::explain::Explained;
-use crate::requests::{Draft, awaited, of_key, options, unexpected};
-use crate::value::Found;
+use crate::explain::ExplainOutput;
+use crate::requests::{RequestBuilder, awaited, of_key, options, unexpected};
+use crate::value::Object;
 use crate::writes::touch;
 
 /// How many reads [`Bucket::get_all`] sends at a time.
@@ -22,7 +22,7 @@ const GETS_AT_ONCE: usize = 64;
 
 /// Refuses a touch whose result would be of the wrong kind, before it changes the time to live.
 /// Asks for the kind of the bucket, unless the client knows that it fits.
-async fn check_kind(draft: &Draft<Get>, wants_crdt: bool) -> Result<(), Error> {
+async fn check_kind(draft: &RequestBuilder<Get>, wants_crdt: bool) -> Result<(), Error> {
     let Get { bucket, key, .. } = draft.clone().checked()?;
     let known = || {
         let known = draft.client.shared.has_crdts.lock();
@@ -57,7 +57,7 @@ async fn check_kind(draft: &Draft<Get>, wants_crdt: bool) -> Result<(), Error> {
 /// and takes the first answer. Dropping the future leaves nothing behind.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct GetRequest<T = Found>(Draft<Get>, Reading<T>);
+pub struct GetRequest<T = Object>(RequestBuilder<Get>, Reading<T>);
 
 #[derive(Clone, Debug)]
 struct Reading<T> {
@@ -69,12 +69,12 @@ struct Reading<T> {
 }
 
 /// A read of a counter, set or map under construction: await it to send it.
-pub type ShowRequest = GetRequest<Shown>;
+pub type GetCrdtRequest = GetRequest<CrdtValue>;
 
 impl<T> GetRequest<T> {
     fn new(bucket: &Bucket, key: String, to_result: fn(Entry) -> Result<T, Error>) -> Self {
         let request = Get::new(bucket.name.clone(), key, Options::default());
-        let draft = Draft::new(bucket.client.clone(), request);
+        let draft = RequestBuilder::new(bucket.client.clone(), request);
         let reading = Reading {
             ttl: None,
             wants_crdt: None,
@@ -138,13 +138,13 @@ impl<T> GetRequest<T> {
         &self.0.request
     }
 
-    async fn run(self) -> Explained<Option<T>> {
+    async fn run(self) -> ExplainOutput<Option<T>> {
         let GetRequest(mut draft, reading) = self;
         let Reading { ttl, to_result, .. } = reading;
         if let (Some(_), Some(wants_crdt)) = (ttl, reading.wants_crdt) {
             let began = tokio::time::Instant::now();
             if let Err(error) = Box::pin(check_kind(&draft, wants_crdt)).await {
-                return Explained::unsent(Err(error));
+                return ExplainOutput::unsent(Err(error));
             }
             draft.timeout = draft.timeout.map(|all| all.saturating_sub(began.elapsed()));
         }
@@ -160,14 +160,15 @@ impl<T> GetRequest<T> {
     }
 }
 
-awaited!(GetRequest => Option<Found>);
+awaited!(GetRequest => Option<Object>);
 awaited!(GetRequest<Entry> => Option<Entry>);
-awaited!(ShowRequest => Option<Shown>);
+awaited!(GetCrdtRequest => Option<CrdtValue>);
 
 impl Bucket {
     /// Reads a key. `None` if it has no value.
     ///
-    /// A key has several values if clients have written it at the same time. [`Found::one`] returns
+    /// A key has several values if clients have written it at the same time.
+    /// [`Object::one`] returns
     /// the value if there is only one.
     ///
     /// ```no_run
@@ -180,17 +181,17 @@ impl Bucket {
     /// # }
     /// ```
     pub fn get(&self, key: impl Into<String>) -> GetRequest {
-        GetRequest::new(self, key.into(), Found::try_from).wants_crdt(false)
+        GetRequest::new(self, key.into(), Object::try_from).wants_crdt(false)
     }
 
     /// Reads a counter, set or map of any kind. The handles [`counter`](Bucket::counter),
     /// [`set`](Bucket::set) and [`map`](Bucket::map) return the types of their kind.
-    pub fn show(&self, key: impl Into<String>) -> ShowRequest {
-        GetRequest::new(self, key.into(), Shown::try_from).wants_crdt(true)
+    pub fn get_crdt(&self, key: impl Into<String>) -> GetCrdtRequest {
+        GetRequest::new(self, key.into(), CrdtValue::try_from).wants_crdt(true)
     }
 
     /// Reads a key of a bucket of any kind. `None` if it is absent.
-    pub fn entry(&self, key: impl Into<String>) -> GetRequest<Entry> {
+    pub fn get_entry(&self, key: impl Into<String>) -> GetRequest<Entry> {
         GetRequest::new(self, key.into(), Ok)
     }
 
@@ -203,7 +204,7 @@ impl Bucket {
     pub async fn get_all(
         &self,
         keys: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Result<BTreeMap<String, Found>, Error> {
+    ) -> Result<BTreeMap<String, Object>, Error> {
         let mut waiting = keys.into_iter();
         let mut reading = JoinSet::new();
         let mut all = BTreeMap::new();

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::client::{Client, deadline};
 use crate::error::Error;
-use crate::explain::Explained;
+use crate::explain::ExplainOutput;
 
 /// The minimum pause before a request of unknown outcome is sent again. The node that was asked may
 /// have gone down, and the other nodes need a moment to notice. The actual pause is random, up to
@@ -27,7 +27,7 @@ pub(crate) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// What all requests under construction have in common.
 #[derive(Clone, Debug)]
-pub(crate) struct Draft<R> {
+pub(crate) struct RequestBuilder<R> {
     pub(crate) client: Client,
     pub(crate) request: R,
     pub(crate) timeout: Option<Duration>,
@@ -40,9 +40,9 @@ pub(crate) struct Draft<R> {
     forbidden: Vec<(&'static str, &'static str)>,
 }
 
-impl<R> Draft<R> {
+impl<R> RequestBuilder<R> {
     pub(crate) fn new(client: Client, request: R) -> Self {
-        Draft {
+        RequestBuilder {
             client,
             request,
             timeout: None,
@@ -89,8 +89,8 @@ impl<R> Draft<R> {
     }
 
     /// The same draft with another request.
-    pub(crate) fn map<S>(self, convert: impl FnOnce(R) -> S) -> Draft<S> {
-        Draft {
+    pub(crate) fn map<S>(self, convert: impl FnOnce(R) -> S) -> RequestBuilder<S> {
+        RequestBuilder {
             client: self.client,
             request: convert(self.request),
             timeout: self.timeout,
@@ -101,16 +101,16 @@ impl<R> Draft<R> {
     }
 
     /// Sends the request, which `into` converts for the protocol.
-    pub(crate) async fn send(self, into: impl FnOnce(R) -> Request) -> Explained<Answer> {
+    pub(crate) async fn send(self, into: impl FnOnce(R) -> Request) -> ExplainOutput<Answer> {
         let (client, timeout) = (self.client.clone(), self.timeout);
         match self.checked() {
             Ok(request) => client.call_explained(into(request), timeout).await,
-            Err(error) => Explained::unsent(Err(error)),
+            Err(error) => ExplainOutput::unsent(Err(error)),
         }
     }
 }
 
-impl Draft<Write> {
+impl RequestBuilder<Write> {
     /// The write of the only key.
     pub(crate) fn key(&mut self) -> &mut KeyWrite {
         &mut self.request.keys[0]
@@ -155,7 +155,7 @@ impl Draft<Write> {
 
     /// Sends a write of one key. While the outcome is unknown, this sends the retries that
     /// [`Write::retry`] allows, until the timeout or the limit on retries is reached.
-    pub(crate) async fn send_write(mut self) -> Explained<KeyAnswer> {
+    pub(crate) async fn send_write(mut self) -> ExplainOutput<KeyAnswer> {
         self.check_options();
         let Some(retry) = self.request.retry(Operation::tolerates_duplicate) else {
             return self.send_once().await;
@@ -188,7 +188,7 @@ impl Draft<Write> {
         first
     }
 
-    async fn send_once(self) -> Explained<KeyAnswer> {
+    async fn send_once(self) -> ExplainOutput<KeyAnswer> {
         let explained = self.send(Request::Write).await;
         explained.and_then(|answer| answer.of_key().map_err(|other| unexpected(&other, true)))
     }
@@ -250,7 +250,7 @@ macro_rules! awaited {
         }
 
         impl std::future::IntoFuture for crate::explain::ExplainRequest<$name> {
-            type Output = crate::explain::Explained<$result>;
+            type Output = crate::explain::ExplainOutput<$result>;
             type IntoFuture = crate::requests::Pending<'static, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
@@ -268,7 +268,7 @@ pub(crate) fn of_key(answer: Answer) -> Result<KeyAnswer, Error> {
 }
 
 pub(crate) fn unexpected(answer: &Answer, write: bool) -> Error {
-    Error::Unexpected {
+    Error::UnexpectedResponse {
         node: "the node".into(),
         what: format!("{}, which is not an answer to this request", answer.name()),
         write,

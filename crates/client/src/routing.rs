@@ -238,7 +238,7 @@ impl RequestProgress {
                 }
                 Err(what) => {
                     let write = self.write;
-                    return Some(Err(Error::Unexpected { node, what, write }));
+                    return Some(Err(Error::UnexpectedResponse { node, what, write }));
                 }
             },
             outcome => outcome,
@@ -247,7 +247,7 @@ impl RequestProgress {
             Outcome::NotSent(why) => self.tried.push(why.at(&node)),
             Outcome::Lost(reason) => {
                 let write = self.write;
-                let lost = Error::Lost {
+                let lost = Error::ConnectionLost {
                     node,
                     reason,
                     write,

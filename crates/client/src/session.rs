@@ -103,25 +103,27 @@ impl fmt::Display for Session {
 /// A text is not a session, or only a part of one. Begin a new session instead.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a session, or not all of it: {reason}")]
-pub struct SessionError {
+pub struct ParseSessionError {
     reason: String,
 }
 
-impl SessionError {
+impl ParseSessionError {
     fn new(reason: impl fmt::Display) -> Self {
-        SessionError {
+        ParseSessionError {
             reason: reason.to_string(),
         }
     }
 }
 
 impl FromStr for Session {
-    type Err = SessionError;
+    type Err = ParseSessionError;
 
     /// Parses the text form of a session.
-    fn from_str(text: &str) -> Result<Self, SessionError> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(SessionError::new)?;
-        let keys: Keys = rmp_serde::from_slice(&bytes).map_err(SessionError::new)?;
+    fn from_str(text: &str) -> Result<Self, ParseSessionError> {
+        let bytes = URL_SAFE_NO_PAD
+            .decode(text)
+            .map_err(ParseSessionError::new)?;
+        let keys: Keys = rmp_serde::from_slice(&bytes).map_err(ParseSessionError::new)?;
         Ok(Session(Arc::new(Mutex::new(keys))))
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 /// The current values of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct Object {
     key: String,
     /// One value, or several concurrent ones.
     pub siblings: Vec<Sibling>,
@@ -37,10 +37,10 @@ pub struct Sibling {
     pub expires_ms: Option<u64>,
 }
 
-impl Found {
+impl Object {
     /// The values of a key.
     pub(crate) fn new(key: &str, siblings: Vec<Sibling>, context: Bytes) -> Self {
-        Found {
+        Object {
             key: key.to_owned(),
             siblings,
             context,
@@ -55,7 +55,7 @@ impl Found {
             dot: String::new(),
             expires_ms: None,
         };
-        Found {
+        Object {
             key: key.to_owned(),
             siblings: values.iter().map(sibling).collect(),
             context: Bytes::new(),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_crdt::{Field, Kind as FieldKind, Operation, Value};
 
 use crate::bucket::Bucket;
-use crate::crdt::ChangeRequest;
+use crate::crdt::CrdtUpdateRequest;
 use crate::error::Error;
 
 /// Where a value is: in a key, or in a field of a map.
@@ -46,7 +46,11 @@ impl ValuePath {
 
     pub(crate) async fn read(&self) -> Result<Option<Value>, Error> {
         let fields = self.valid_fields()?;
-        let value = self.bucket.show(&self.key).await?.map(|shown| shown.value);
+        let value = self
+            .bucket
+            .get_crdt(&self.key)
+            .await?
+            .map(|shown| shown.value);
         self.select(fields, value)
     }
 
@@ -68,7 +72,7 @@ impl ValuePath {
 
     pub(crate) fn unreadable(&self, reason: String) -> Error {
         let key = self.key.clone();
-        Error::Unreadable { key, reason }
+        Error::Decode { key, reason }
     }
 
     /// The error for a value in a bucket of another kind.
@@ -82,11 +86,11 @@ impl ValuePath {
         self.unreadable(format!("it is {found}, not a {expected}"))
     }
 
-    pub(crate) fn change(&self, operation: Operation) -> ChangeRequest {
+    pub(crate) fn change(&self, operation: Operation) -> CrdtUpdateRequest {
         self.change_in(self.fields(), operation)
     }
 
-    pub(crate) fn delete(&self) -> ChangeRequest {
+    pub(crate) fn delete(&self) -> CrdtUpdateRequest {
         let mut fields = self.fields();
         let operation = match fields.as_mut().map(Vec::pop) {
             Ok(Some(field)) => Operation::Update {
@@ -99,7 +103,11 @@ impl ValuePath {
     }
 
     /// Applies an operation to the value at the end of these fields.
-    fn change_in(&self, fields: Result<Vec<Field>, String>, operation: Operation) -> ChangeRequest {
+    fn change_in(
+        &self,
+        fields: Result<Vec<Field>, String>,
+        operation: Operation,
+    ) -> CrdtUpdateRequest {
         match fields {
             Ok(fields) => self.bucket.change(&self.key, &within(fields, operation)),
             Err(reason) => self.bucket.change(&self.key, &operation).refuse(reason),

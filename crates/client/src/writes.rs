@@ -7,10 +7,10 @@ use quorate_protocol::{Action, Get, KeyAnswer, KeyWrite, Options, Value, Write};
 use serde::Serialize;
 
 use crate::bucket::Bucket;
-use crate::explain::Explained;
+use crate::explain::ExplainOutput;
 use crate::fencing::fenced;
-use crate::lifetime::Lifetime;
-use crate::requests::{Draft, awaited};
+use crate::requests::{RequestBuilder, awaited};
+use crate::ttl::Ttl;
 
 /// A put under construction: await it to send it. The result is a context that covers only this
 /// write.
@@ -19,7 +19,7 @@ use crate::requests::{Draft, awaited};
 /// stored or not.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct PutRequest(pub(crate) Draft<Write>);
+pub struct PutRequest(pub(crate) RequestBuilder<Write>);
 
 /// A delete under construction: await it to send it. Deleting a key without a value succeeds.
 ///
@@ -27,7 +27,7 @@ pub struct PutRequest(pub(crate) Draft<Write>);
 /// deleted or not.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct DeleteRequest(pub(crate) Draft<Write>);
+pub struct DeleteRequest(pub(crate) RequestBuilder<Write>);
 
 /// A new expiry time for a value, under construction: await it to send it. The result says whether
 /// the key has a value.
@@ -36,7 +36,7 @@ pub struct DeleteRequest(pub(crate) Draft<Write>);
 /// change or not.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct ExpireRequest(Draft<Write>);
+pub struct ExpireRequest(RequestBuilder<Write>);
 
 impl Bucket {
     /// Stores a value.
@@ -63,7 +63,7 @@ impl Bucket {
     }
 
     /// Sets how long a value of any kind lives from now on: a duration from 1 second to 10 years,
-    /// or another [`Lifetime`]. The value itself stays as it is, and is not transferred. If the key
+    /// or another [`Ttl`]. The value itself stays as it is, and is not transferred. If the key
     /// has siblings, this applies to all of them.
     ///
     /// ```no_run
@@ -77,19 +77,19 @@ impl Bucket {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn expire(&self, key: impl Into<String>, lifetime: impl Into<Lifetime>) -> ExpireRequest {
+    pub fn expire(&self, key: impl Into<String>, lifetime: impl Into<Ttl>) -> ExpireRequest {
         ExpireRequest(self.write(key, Action::Expire(lifetime.into().0)))
     }
 
     /// Removes the expiry time of a value of any kind. It then lives until it is deleted.
     pub fn persist(&self, key: impl Into<String>) -> ExpireRequest {
-        self.expire(key, Lifetime::UNLIMITED)
+        self.expire(key, Ttl::UNLIMITED)
     }
 
     /// A write of one key.
-    pub(crate) fn write(&self, key: impl Into<String>, action: Action) -> Draft<Write> {
+    pub(crate) fn write(&self, key: impl Into<String>, action: Action) -> RequestBuilder<Write> {
         let write = Write::one(KeyWrite::new(&self.name, key, action));
-        Draft::new(self.client.clone(), write)
+        RequestBuilder::new(self.client.clone(), write)
     }
 }
 
@@ -193,10 +193,10 @@ pub(crate) use conditions;
 macro_rules! ttl {
     () => {
         /// How long the whole value lives from now on: a duration from 1 second to 10 years, or
-        /// another [`Lifetime`](crate::Lifetime). If this method is not called, a new value has the
+        /// another [`Ttl`](crate::Ttl). If this method is not called, a new value has the
         /// default of the bucket, and a counter, set or map that exists keeps its expiry time. A
         /// field of a map has no expiry time of its own.
-        pub fn ttl(mut self, ttl: impl Into<crate::lifetime::Lifetime>) -> Self {
+        pub fn ttl(mut self, ttl: impl Into<crate::ttl::Ttl>) -> Self {
             self.0.set_lifetime(ttl.into().0);
             self
         }
@@ -272,7 +272,7 @@ impl PutRequest {
         }
     }
 
-    async fn run(self) -> Explained<Bytes> {
+    async fn run(self) -> ExplainOutput<Bytes> {
         stored(self.0).await
     }
 }
@@ -281,7 +281,7 @@ awaited!(PutRequest => Bytes);
 fenced!(PutRequest => Bytes);
 
 /// Sends a put. Returns the context of what it has stored.
-pub(crate) async fn stored(draft: Draft<Write>) -> Explained<Bytes> {
+pub(crate) async fn stored(draft: RequestBuilder<Write>) -> ExplainOutput<Bytes> {
     let explained = draft.send_write().await;
     explained.and_then(|answer| Ok(answer.context().clone()))
 }
@@ -290,7 +290,7 @@ impl DeleteRequest {
     write_options!();
     conditions!();
 
-    async fn run(self) -> Explained<()> {
+    async fn run(self) -> ExplainOutput<()> {
         self.0.send_write().await.and_then(|_| Ok(()))
     }
 }
@@ -302,7 +302,7 @@ impl ExpireRequest {
     write_options!();
 
     /// Changes nothing if the value already expires later, or never. This cannot be combined with
-    /// [`Lifetime::until_ms`].
+    /// [`Ttl::until_ms`].
     pub fn only_later(mut self) -> Self {
         use quorate_protocol::Lifetime::{Ms, MsAtLeast, Until};
         match self.0.key().action {
@@ -316,7 +316,7 @@ impl ExpireRequest {
         self
     }
 
-    async fn run(self) -> Explained<bool> {
+    async fn run(self) -> ExplainOutput<bool> {
         let explained = self.0.send_write().await;
         explained.and_then(|answer| Ok(answer != KeyAnswer::Absent))
     }

@@ -170,10 +170,14 @@ async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
     let (node, bucket) = Node::bucket(found(BucketKind::Set, &value));
     // The node answers only if it was asked before.
     node.asked.lock().unwrap().push(Request::Describe);
-    let shown = bucket.show("k").touch(MINUTE).await?.expect("it exists");
+    let shown = bucket
+        .get_crdt("k")
+        .touch(MINUTE)
+        .await?
+        .expect("it exists");
     assert_eq!((shown.typed(), shown.expires_ms), (&value, Some(5)));
     let error = bucket.get("k").await.unwrap_err().to_string();
-    assert!(error.contains("read it with `show`"), "{error}");
+    assert!(error.contains("read it with `get_crdt`"), "{error}");
     let sent = expire(Lifetime::MsAtLeast(60_000), true);
     assert_eq!(node.asked()[1], sent);
     Ok(())
@@ -254,11 +258,11 @@ async fn a_touch_for_another_kind_of_value_is_not_sent() {
     let value = TypedValue::Set(["a".to_owned()].into());
     let (node, sets) = Node::bucket(found(BucketKind::Set, &value));
     let error = sets.get("k").touch(MINUTE).await.unwrap_err().to_string();
-    assert!(error.contains("read it with `show`"), "{error}");
+    assert!(error.contains("read it with `get_crdt`"), "{error}");
     assert_eq!(node.asked(), []);
 
     let (node, registers) = Node::bucket(written());
-    let error = registers.show("k").touch(MINUTE).await.unwrap_err();
+    let error = registers.get_crdt("k").touch(MINUTE).await.unwrap_err();
     assert!(error.to_string().contains("read it with `get`"), "{error}");
     assert_eq!(node.asked(), []);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Bucket, BucketSetup, Client, Error, Kind, Quorum};
+use quorate_client::{Bucket, Client, EnsureBucketRequest, Error, Kind, Quorum};
 use rand::Rng;
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
@@ -47,7 +47,7 @@ pub(crate) async fn create_buckets(clients: &Clients) -> Result<(), String> {
 }
 
 /// The properties of a bucket whose requests wait only for a quorum of their own region.
-pub(crate) fn by_region(bucket: &Bucket) -> BucketSetup {
+pub(crate) fn by_region(bucket: &Bucket) -> EnsureBucketRequest {
     bucket.r(Quorum::Local).w(Quorum::Local)
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn by_region(bucket: &Bucket) -> BucketSetup {
 pub(crate) async fn create_bucket(
     clients: &Clients,
     name: &str,
-    properties: impl FnOnce(&Bucket) -> BucketSetup,
+    properties: impl FnOnce(&Bucket) -> EnsureBucketRequest,
 ) -> Result<(), String> {
     let until = Instant::now() + KNOWN_MAX;
     let setup = properties(&clients[&Region::Eu].bucket(name));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_client::{Error, Found, Kind, Lifetime, Refusal, Session};
+use quorate_client::{Error, Kind, Object, Refusal, Session, Ttl};
 use quorate_testing::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -58,7 +58,7 @@ async fn siblings_are_an_error_unless_the_program_resolves_them() -> Result {
 
     numbers.put("text", "no JSON").await?;
     let read = numbers.get_json::<BTreeSet<u32>>("text").await;
-    assert!(matches!(read, Err(Error::Unreadable { .. })), "{read:?}");
+    assert!(matches!(read, Err(Error::Decode { .. })), "{read:?}");
     Ok(())
 }
 
@@ -168,7 +168,7 @@ async fn counters_sets_and_maps_have_handles() -> Result {
     assert_eq!(home.get().await?, 0);
     assert_eq!(home.add(5).await?, 5);
     let wrong = hits.set("home").get().await;
-    assert!(matches!(wrong, Err(Error::Unreadable { .. })), "{wrong:?}");
+    assert!(matches!(wrong, Err(Error::Decode { .. })), "{wrong:?}");
     assert_eq!(home.add(-2).await?, 3);
     assert_eq!(home.incr().await?, 4);
     assert_eq!(home.decr().await?, 3);
@@ -270,14 +270,14 @@ async fn a_method_for_another_kind_of_bucket_is_refused_with_the_right_one() -> 
     assert!(error.contains("use `Bucket::counter`"), "{error}");
     hits.counter("home").add(1).await?;
     let error = hits.get("home").await.unwrap_err().to_string();
-    assert!(error.contains("read it with `show`"), "{error}");
+    assert!(error.contains("read it with `get_crdt`"), "{error}");
 
     let texts = client.bucket("b");
     let error = texts.counter("home").add(1).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("was not created"), "{error}");
     texts.put("home", "5").await?;
-    let error = texts.show("home").await.unwrap_err().to_string();
+    let error = texts.get_crdt("home").await.unwrap_err().to_string();
     assert!(error.contains("read it with `get`"), "{error}");
     Ok(())
 }
@@ -290,7 +290,7 @@ async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
     let cart = carts.set("ada");
     let is_refused = |error: &Error| error.refusal() == Some(Refusal::ConditionFailed);
     cart.add("milk").if_absent().await?;
-    let first = carts.show("ada").await?.expect("it exists").context;
+    let first = carts.get_crdt("ada").await?.expect("it exists").context;
     cart.add("eggs").if_unchanged(first.clone()).await?;
     let late = cart.add("tea").if_unchanged(first.clone()).await;
     assert!(is_refused(&late.unwrap_err()));
@@ -299,9 +299,9 @@ async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
     assert!(is_refused(&cart.add("tea").if_absent().await.unwrap_err()));
     assert_eq!(cart.get().await?.len(), 2);
 
-    let entry = carts.entry("ada").await?.expect("it exists");
+    let entry = carts.get_entry("ada").await?.expect("it exists");
     carts.delete("ada").if_unchanged(entry.context).await?;
-    assert!(carts.entry("ada").await?.is_none());
+    assert!(carts.get_entry("ada").await?.is_none());
     Ok(())
 }
 
@@ -369,7 +369,7 @@ async fn a_range_returns_every_kind_of_value() -> Result {
     texts.put("a", "1").await?;
     texts.put("a", "2").context(None).await?;
     let found = texts.range("").await?;
-    assert_eq!(Found::try_from(found[0].clone())?.siblings.len(), 2);
+    assert_eq!(Object::try_from(found[0].clone())?.siblings.len(), 2);
     assert!(matches!(found[0].one(), Err(Error::Siblings(_))));
 
     let hits = client.bucket("hits").kind(Kind::Counter).ensure().await?;
@@ -411,7 +411,7 @@ async fn every_kind_of_value_can_expire() -> Result {
         // Returns the expiry time.
         let read = async |touch: Option<Duration>| match kind {
             Kind::Counter | Kind::Set => {
-                let show = bucket.show("k");
+                let show = bucket.get_crdt("k");
                 let shown = touch.map_or(show.clone(), |ttl| show.touch(ttl)).await?;
                 Ok::<_, Error>(shown.expect("it exists").expires_ms)
             }
@@ -466,7 +466,7 @@ async fn an_option_without_an_effect_is_refused() -> Result {
     let put = || b.put("k", "v");
     let session = Session::default();
     let in_session = client.in_session(&session).bucket("b");
-    let later = Lifetime::until_ms(4_000_000_000_000);
+    let later = Ttl::until_ms(4_000_000_000_000);
 
     let mut taken = Vec::new();
     macro_rules! refuses {
@@ -507,7 +507,7 @@ async fn an_option_without_an_effect_is_refused() -> Result {
         counter.incr().context(None);
         counter.delete().ttl(HOUR);
         set.add("a").op_id("17");
-        set.add("a").again();
+        set.add("a").retry();
         b.batch().write(put()).r("all");
         b.batch().write(put().w("all"));
         b.batch().write(put().timeout(HOUR / 60));

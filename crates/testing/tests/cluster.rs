@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Error, Found, Kind, Quorum, Refusal, Session, Sibling};
+use quorate_client::{Client, Error, Kind, Object, Quorum, Refusal, Session, Sibling};
 use quorate_testing::Cluster;
 
-fn texts(fetched: Option<Found>) -> Vec<String> {
+fn texts(fetched: Option<Object>) -> Vec<String> {
     let siblings = fetched.map_or_else(Vec::new, |fetched| fetched.siblings);
     let text = |s: &Sibling| String::from_utf8_lossy(&s.value.data).into_owned();
     let mut all: Vec<String> = siblings.iter().map(text).collect();

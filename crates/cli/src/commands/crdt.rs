@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use quorate_client::{Bucket, ChangeRequest, Changed, FencedRequest, ShowRequest, Shown};
+use quorate_client::{
+    Bucket, CrdtUpdate, CrdtUpdateRequest, CrdtValue, FencedRequest, GetCrdtRequest,
+};
 use quorate_crdt::json::Request;
 use quorate_crdt::{Bound, Field, Operation, Value};
 use quorate_protocol::{BucketKind, Explanation, Lifetime, timestamp_text};
@@ -248,14 +250,19 @@ impl Get {
     fn run(mut self, format: Format, kind: BucketKind) -> Result<(), Failure> {
         self.key.expected_kind = Some(kind);
         let build = |bucket: Bucket, options, timeout| {
-            let show = bucket.show(&self.key.key).options(options).timeout(timeout);
+            let show = bucket
+                .get_crdt(&self.key.key)
+                .options(options)
+                .timeout(timeout);
             match self.touch.touch {
                 Some(ttl) => show.touch(ttl),
                 None => show,
             }
         };
         let write = WriteArgs::default();
-        let (shown, explanation) = self.key.send(format, write, build, ShowRequest::explain)?;
+        let (shown, explanation) = self
+            .key
+            .send(format, write, build, GetCrdtRequest::explain)?;
         print(format, &self.key, shown.as_ref(), explanation.as_ref())?;
         shown.map(drop).ok_or_else(|| self.key.absent())
     }
@@ -305,7 +312,7 @@ impl ChangeOptions {
                 change = change.ttl(lifetime);
             }
             if let Some(op_id) = self.op_id {
-                change = change.op_id(op_id).again();
+                change = change.op_id(op_id).retry();
             }
             if is_shown {
                 change.return_body().fenced()
@@ -313,7 +320,7 @@ impl ChangeOptions {
                 change.fenced()
             }
         };
-        let explain = FencedRequest::<ChangeRequest<Changed>>::explain;
+        let explain = FencedRequest::<CrdtUpdateRequest<CrdtUpdate>>::explain;
         let (written, explanation) = key.send(format, self.write, build, explain)?;
         let shown = written.value.as_ref();
         if format == Format::Json {
@@ -328,7 +335,7 @@ impl ChangeOptions {
 }
 
 /// A counter, set or map as JSON.
-fn document_of(key: &KeyArgs, shown: Option<&Shown>) -> Json {
+fn document_of(key: &KeyArgs, shown: Option<&CrdtValue>) -> Json {
     let mut document = json!({ "bucket": key.bucket, "key": key.key, "value": null });
     if let Some(shown) = shown {
         document["type"] = shown.typed().kind_name().into();
@@ -345,13 +352,13 @@ fn document_of(key: &KeyArgs, shown: Option<&Shown>) -> Json {
 pub(crate) fn print(
     format: Format,
     key: &KeyArgs,
-    shown: Option<&Shown>,
+    shown: Option<&CrdtValue>,
     explanation: Option<&Explanation>,
 ) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&explain::with(document_of(key, shown), explanation));
     }
-    match shown.map(Shown::typed) {
+    match shown.map(CrdtValue::typed) {
         None => Ok(()),
         Some(Value::Set(elements)) => elements
             .iter()

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_client::{Bytes, Entry, Found, GetRequest, Shown};
+use quorate_client::{Bytes, CrdtValue, Entry, GetRequest, Object};
 use quorate_protocol::{Explanation, FoundValue, timestamp_text};
 use serde::Serialize;
 
@@ -68,7 +68,7 @@ impl Get {
             format,
             WriteArgs::default(),
             |bucket, options, timeout| {
-                let get = bucket.entry(&self.at.key);
+                let get = bucket.get_entry(&self.at.key);
                 let get = get.options(options).timeout(timeout);
                 match self.touch.touch {
                     Some(ttl) => get.touch(ttl),
@@ -79,7 +79,7 @@ impl Get {
         )?;
         let (siblings, context) = match entry {
             None => (Vec::new(), Bytes::new()),
-            Some(entry) => match (Shown::try_from(entry.clone()), &self.file) {
+            Some(entry) => match (CrdtValue::try_from(entry.clone()), &self.file) {
                 (Ok(_), Some(_)) => {
                     return Err(Failure::new(
                         "--file is not for counters, sets, maps and the values of Redis clients",
@@ -89,7 +89,7 @@ impl Get {
                     return crdt::print(format, &self.at, Some(&shown), explanation.as_ref());
                 }
                 (Err(_), _) => {
-                    let found = Found::try_from(entry).map_err(Failure::new)?;
+                    let found = Object::try_from(entry).map_err(Failure::new)?;
                     let siblings = found.siblings.into_iter().map(FoundValue::from);
                     (siblings.collect(), found.context)
                 }

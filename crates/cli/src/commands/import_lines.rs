@@ -353,7 +353,7 @@ async fn store(
             Ok(true) => break LineOutcome::Stored,
             Ok(false) => break LineOutcome::Unchanged,
             // The key has a value of another kind.
-            Err(error @ Error::Unreadable { .. }) if is_crdt => {
+            Err(error @ Error::Decode { .. }) if is_crdt => {
                 break LineOutcome::Bad(error.to_string());
             }
             Err(error) => match refusal(&error) {

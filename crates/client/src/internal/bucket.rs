@@ -7,8 +7,8 @@ use quorate_protocol::{
 
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::explain::Explained;
-use crate::requests::{Draft, awaited, unexpected};
+use crate::explain::ExplainOutput;
+use crate::requests::{RequestBuilder, awaited, unexpected};
 use crate::writes::{conditions, stored, write_options};
 
 /// A restore under construction: await it to send it. The result is a context that covers only the
@@ -18,7 +18,7 @@ use crate::writes::{conditions, stored, write_options};
 /// be stored or none.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
-pub struct RestoreRequest(Draft<Write>);
+pub struct RestoreRequest(RequestBuilder<Write>);
 
 #[doc(hidden)]
 impl Bucket {
@@ -50,7 +50,7 @@ impl RestoreRequest {
     write_options!();
     conditions!();
 
-    async fn run(self) -> Explained<Bytes> {
+    async fn run(self) -> ExplainOutput<Bytes> {
         stored(self.0).await
     }
 }

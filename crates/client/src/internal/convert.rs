@@ -4,10 +4,10 @@ use quorate_crdt::Value as TypedValue;
 use quorate_protocol as protocol;
 
 use crate::bucket_properties::BucketDescription;
-use crate::entry::{Content, Entry, Shown};
+use crate::entry::{Content, CrdtValue, Entry};
 use crate::explain::Explanation;
-use crate::lifetime::Lifetime;
 use crate::quorum::IntoQuorum;
+use crate::ttl::Ttl;
 use crate::value::{Sibling, Value};
 
 #[doc(hidden)]
@@ -25,9 +25,9 @@ impl From<Explanation> for protocol::Explanation {
 }
 
 #[doc(hidden)]
-impl From<protocol::Lifetime> for Lifetime {
+impl From<protocol::Lifetime> for Ttl {
     fn from(lifetime: protocol::Lifetime) -> Self {
-        Lifetime(lifetime)
+        Ttl(lifetime)
     }
 }
 
@@ -100,7 +100,7 @@ impl From<Entry> for Content {
 }
 
 #[doc(hidden)]
-impl Shown {
+impl CrdtValue {
     /// The counter, set or map.
     #[must_use]
     pub fn typed(&self) -> &TypedValue {

@@ -154,7 +154,10 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
         cluster.stop_node(2);
         let error = bucket.get("k").await.unwrap_err();
         assert!(
-            matches!(error, Error::Unreachable { .. } | Error::Lost { .. }),
+            matches!(
+                error,
+                Error::Unreachable { .. } | Error::ConnectionLost { .. }
+            ),
             "{error}"
         );
         assert!(!error.may_have_happened());
@@ -212,7 +215,7 @@ fn the_value_contains_all_concurrent_updates() {
         let error = carts
             .update_json("bob", |all: Vec<Vec<u32>>| all.concat())
             .await;
-        assert!(matches!(error, Err(Error::Unreadable { .. })), "{error:?}");
+        assert!(matches!(error, Err(Error::Decode { .. })), "{error:?}");
         let read = carts.get_all(["bob", "nobody", "ada"]).await.unwrap();
         assert!(read.keys().eq(["ada", "bob"]));
         assert_eq!(read["bob"].one().unwrap().data, "no list");
@@ -242,7 +245,7 @@ fn an_update_that_cannot_be_finished_stores_nothing() {
         });
         update.await.unwrap_err()
     });
-    assert!(matches!(error, Error::Unreadable { .. }), "{error}");
+    assert!(matches!(error, Error::Decode { .. }), "{error}");
     assert!(!error.may_have_happened());
     let read = run(async {
         let client = cluster.client().await;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quorate_client::{Client, Found};
+use quorate_client::{Client, Object};
 use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, NamedSet, Quorum};
 use quorate_report::{STAGED_PREFIX, STAGED_SET_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
@@ -181,7 +181,7 @@ impl Staged {
 
     /// Adds the change that was found for a node. Fails if it is not valid, or if there are
     /// several.
-    fn insert(&mut self, name: String, found: Found) -> Result<(), Failure> {
+    fn insert(&mut self, name: String, found: Object) -> Result<(), Failure> {
         let argument = name.strip_prefix(STAGED_SET_PREFIX).unwrap_or(&name);
         let mut changes = Vec::new();
         for sibling in &found.siblings {
