@@ -38,7 +38,7 @@ fn main() {
         // No registers here, because `quorate bench` measures them.
         let kinds = [Kind::Lww, Kind::Counter, Kind::Set, Kind::Map];
         for kind in kinds {
-            let created = client.bucket(kind.to_string()).kind(kind).ensure().await;
+            let created = client.ensure_bucket(kind.to_string()).kind(kind).await;
             created.expect("the bucket is new");
         }
         println!(

@@ -44,7 +44,7 @@ fn main() {
     runtime.block_on(async {
         let config = ClientConfig::load(cluster.client_config()).expect("it was just made");
         let client = Client::connect(config).await.expect("the nodes are ready");
-        let orders = client.bucket("orders").group_by("/").ensure().await;
+        let orders = client.ensure_bucket("orders").group_by("/").await;
         let orders = orders.expect("the bucket is new");
         let began = Instant::now();
         fill(&orders, keys, |number| format!("ada/{number:08}")).await;
@@ -79,7 +79,7 @@ fn main() {
         let began = Instant::now();
         let mut range = orders.range("ada/");
         let mut found = 0;
-        while range.next().await.expect("it is read").is_some() {
+        while range.try_next().await.expect("it is read").is_some() {
             found += 1;
         }
         assert_eq!(found, keys - deleted);

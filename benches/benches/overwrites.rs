@@ -156,7 +156,7 @@ impl Writer {
         let bucket = runtime.block_on(async {
             let config = ClientConfig::load(cluster.client_config()).expect("init wrote it");
             let client = Client::connect(config).await.expect("the nodes are ready");
-            client.bucket("carts").group_by("/").ensure().await
+            client.ensure_bucket("carts").group_by("/").await
         });
         Writer {
             bucket: bucket.expect("the bucket is new"),

@@ -63,7 +63,7 @@ impl Follower {
         let mut watch = watch();
         runtime.spawn(async move {
             loop {
-                let event = watch.next().await;
+                let event = watch.next().await.expect("the watch is open");
                 let mut got = got.lock().unwrap();
                 match event {
                     Ok(WatchEvent::Value(entry)) => got.values.extend([of_entry(entry)]),

@@ -143,7 +143,7 @@ fn adding_a_region_as_a_later_change_stops_no_linearizable_bucket() {
     let write_and_read = |stage: &str| {
         for key in (0..38).map(|number| number.to_string()) {
             let found = runtime.block_on(async {
-                orders.put(&key, stage.to_owned()).await?;
+                orders.put(&key, stage).await?;
                 orders.get(&key).await
             });
             let found = found.unwrap_or_else(|error| panic!("{stage}: key {key}: {error}"));

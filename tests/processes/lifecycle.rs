@@ -36,7 +36,7 @@ impl Store<'_> {
     fn write(&mut self, key: &str) -> Result<(), String> {
         match self {
             Store::Native(runtime, bucket) => {
-                let put = runtime.block_on(async { bucket.put(key, key.to_owned()).await });
+                let put = runtime.block_on(async { bucket.put(key, key).await });
                 put.map(drop).map_err(|error| format!("put {key}: {error}"))
             }
             Store::Redis(client) => match client.ask(&["SET", key, key, "NX"]).as_str() {

@@ -173,7 +173,7 @@ fn a_revocation_ends_watches_and_survives_an_overwritten_table() {
     let (app_runtime, app) = connect(old.join("client.toml"));
     let mut watch = app_runtime.block_on(async {
         let mut watch = app.bucket("b").watch("k");
-        watch.next().await.unwrap();
+        watch.try_next().await.unwrap();
         watch
     });
     let (runtime, operator) = connect(cluster.client_config());
@@ -186,7 +186,7 @@ fn a_revocation_ends_watches_and_survives_an_overwritten_table() {
     assert_eq!(shop.get("b/keys/k"), Ok(401));
     let end = async {
         loop {
-            if let Err(error) = watch.next().await {
+            if let Err(error) = watch.try_next().await {
                 return error.to_string();
             }
         }

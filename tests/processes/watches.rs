@@ -252,7 +252,7 @@ fn a_watch_reports_no_absence_while_all_primaries_are_away() {
         let mut watches = tokio::task::JoinSet::new();
         let of_keys = keys.map(|key| bucket.watch(key));
         for mut watch in of_keys.chain([bucket.watch_prefix("")]) {
-            let first = async move { watch.next().await.unwrap() };
+            let first = async move { watch.try_next().await.unwrap().unwrap() };
             watches.spawn(tokio::time::timeout(Duration::from_secs(5), first));
         }
         for event in watches.join_all().await.into_iter().flatten() {

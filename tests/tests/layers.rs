@@ -156,7 +156,7 @@ fn report() {
 #[test]
 fn client() {
     let layers = &[
-        "local refusal unsent value",
+        "context crdt_serde local refusal unsent value",
         "budget config latency liveness op_id quorum session ttl",
         "error regions",
         "client_metrics entry explain routing",
@@ -166,13 +166,13 @@ fn client() {
         "connect retry",
         "execute",
         "requests",
-        "fencing",
+        "fencing options stream",
         "bucket_properties listing watch writes",
         "reads",
         "crdt json lock",
-        "batch value_path",
+        "value_path",
         "counter",
-        "handles",
+        "batch handles",
         "internal",
     ];
     assert_layers("client", &[], layers);

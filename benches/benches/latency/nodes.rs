@@ -241,9 +241,8 @@ impl Nodes {
             let sets = self
                 .connect()
                 .await
-                .bucket(SETS)
+                .ensure_bucket(SETS)
                 .kind(Kind::Set)
-                .ensure()
                 .await;
             let set = sets.expect("the bucket can be created").set(LARGE_SET);
             set.add_all(&members).await.expect("the set is stored");
@@ -266,7 +265,7 @@ impl Nodes {
         let began = Instant::now();
         runtime().block_on(async {
             let client = self.connect().await;
-            let bucket = client.bucket(bucket).group_by("/").ensure().await;
+            let bucket = client.ensure_bucket(bucket).group_by("/").await;
             let bucket = bucket.expect("the bucket can be created");
             let mut in_flight = JoinSet::new();
             for group in 0..keys.div_ceil(GROUP) {
@@ -288,7 +287,7 @@ async fn store_group(bucket: Bucket, group: u64) {
     for _ in 0..ATTEMPTS {
         let mut batch = bucket.batch();
         for (number, value) in (group * GROUP..).zip(values.chunks(VALUE_BYTES)) {
-            batch = batch.write(bucket.put(key(number), value.to_vec()));
+            batch = batch.write(bucket.put(key(number), value));
         }
         match batch.w(Quorum::All).await {
             Ok(_) => return,

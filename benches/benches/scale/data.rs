@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_benches::{cpu, cpu_of};
-use quorate_client::{Bucket, Client, ClientConfig, Quorum};
+use quorate_client::{Bucket, Client, ClientConfig, Context, Quorum};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
@@ -55,7 +55,7 @@ pub(crate) fn with_bucket<T>(nodes: &Nodes, requests: impl AsyncFnOnce(Bucket) -
     runtime.block_on(async {
         let config = ClientConfig::load(nodes.cluster.client_config()).expect("init wrote it");
         let client = Client::connect(config).await.expect("the nodes are ready");
-        let bucket = client.bucket(BUCKET).group_by("/").ensure().await;
+        let bucket = client.ensure_bucket(BUCKET).group_by("/").await;
         requests(bucket.expect("the bucket can be created")).await
     })
 }
@@ -157,7 +157,11 @@ impl Data {
 
     /// Sends one batch. Each put has the number of its key, and a context. Returns the new
     /// contexts.
-    async fn store(self, bucket: Bucket, puts: Vec<(u64, Option<Bytes>)>) -> Vec<Option<Bytes>> {
+    async fn store(
+        self,
+        bucket: Bucket,
+        puts: Vec<(u64, Option<Context>)>,
+    ) -> Vec<Option<Context>> {
         let mut values = vec![0; puts.len() * self.value_bytes];
         ChaCha8Rng::seed_from_u64(puts[0].0).fill_bytes(&mut values);
         let values = Bytes::from(values);

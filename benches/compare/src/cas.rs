@@ -8,7 +8,7 @@ use futures_util::future::select_ok;
 use hyper::{Request, StatusCode};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorate_client::Refusal;
+use quorate_client::Context;
 use rand::{Rng, RngCore};
 use tokio::time::{sleep, timeout};
 
@@ -107,7 +107,7 @@ impl Client {
             }
             Client::Quorate(bucket) => {
                 let found = bucket.get(format!("{key:016}")).await?;
-                Ok(found.map(|found| found.context).unwrap_or_default())
+                Ok(found.map(|found| found.context.into()).unwrap_or_default())
             }
             _ => Err(UNSUPPORTED.into()),
         }
@@ -153,10 +153,10 @@ impl Client {
             }
             Client::Quorate(bucket) => {
                 let put = bucket.put(format!("{key:016}"), value);
-                let context = Some(version.clone()).filter(|context| !context.is_empty());
+                let context = Context::from(version.clone());
                 match put.if_unchanged(context).await {
-                    Err(error) if error.refusal() == Some(Refusal::ConditionFailed) => Ok(None),
-                    context => Ok(Some(context?)),
+                    Err(error) if error.is_condition_failed() => Ok(None),
+                    context => Ok(Some(context?.into())),
                 }
             }
             _ => Err(UNSUPPORTED.into()),

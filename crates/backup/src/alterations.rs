@@ -91,14 +91,14 @@ async fn a_bucket_that_was_never_created_stays_in_the_regions_of_its_set() {
 async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
     let (old, new) = (Cluster::in_regions(&REGIONS), Cluster::in_regions(&REGIONS));
     let (old, new) = (old.client(), new.client());
-    let bucket = old.bucket("b").replica_set("shop").ensure().await.unwrap();
+    let bucket = old.ensure_bucket("b").replica_set("shop").await.unwrap();
     bucket.put("k", "v").await.unwrap();
     let everywhere = Backup::of(&old).await;
     alter(&old, "shop", &["eu"]).await;
     let in_eu = Backup::of(&old).await;
 
-    let other = new.bucket("other").replica_set("shop");
-    other.ensure().await.unwrap();
+    let other = new.ensure_bucket("other").replica_set("shop");
+    other.await.unwrap();
     // The regions of the backup count, even if they are the defaults of the cluster.
     alter(&new, "default", &["eu"]).await;
     let error = in_eu.restore(&new).await.unwrap_err();
@@ -109,7 +109,7 @@ async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
         let restored = backup.restore(&new).await.unwrap();
         assert_eq!(restored.replica_set, "shop");
         assert_eq!(restored.regions.unwrap(), ["eu"]);
-        new.bucket("b").drop().await.unwrap();
+        new.drop_bucket("b").await.unwrap();
     }
 }
 

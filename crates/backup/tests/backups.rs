@@ -126,32 +126,20 @@ async fn fill(client: &Client) {
         .meta("by", "me");
     put.ttl(HOUR).await.unwrap();
     let likes = client
-        .bucket("likes")
+        .ensure_bucket("likes")
         .kind(Kind::Counter)
-        .ensure()
         .await
         .unwrap();
     likes.counter("page").add(41).await.unwrap();
-    let tags = client
-        .bucket("tags")
-        .kind(Kind::Set)
-        .ensure()
-        .await
-        .unwrap();
+    let tags = client.ensure_bucket("tags").kind(Kind::Set).await.unwrap();
     tags.set("photo").add("sea").ttl(HOUR).await.unwrap();
     let people = client
-        .bucket("people")
+        .ensure_bucket("people")
         .kind(Kind::Map)
-        .ensure()
         .await
         .unwrap();
     people.map("ada").counter("visits").add(2).await.unwrap();
-    let times = client
-        .bucket("times")
-        .kind(Kind::Lww)
-        .ensure()
-        .await
-        .unwrap();
+    let times = client.ensure_bucket("times").kind(Kind::Lww).await.unwrap();
     times.put("last", "now").ttl(HOUR).await.unwrap();
     for i in 0..1500 {
         let plain = client.bucket("plain");
@@ -214,7 +202,7 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
 
 /// Changes a value of each kind. Each name stands for a client, which also adds this amount.
 async fn change_crdts(client: &Client, name: &str, amount: i64) {
-    let ensure = async |bucket, kind| client.bucket(bucket).kind(kind).ensure().await.unwrap();
+    let ensure = async |bucket, kind| client.ensure_bucket(bucket).kind(kind).await.unwrap();
     let likes = ensure("likes", Kind::Counter).await;
     likes.counter("page").add(amount).await.unwrap();
     let tags = ensure("tags", Kind::Set).await;
@@ -371,7 +359,7 @@ async fn a_restore_that_is_continued_after_a_repair_merges_counters() {
 async fn an_import_of_a_set_also_sets_its_expiry() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let tags = client.bucket("tags").kind(Kind::Set).ensure();
+    let tags = client.ensure_bucket("tags").kind(Kind::Set);
     let tags = tags.await.unwrap();
     let mut stored = StoredCrdt {
         value: TypedValue::Set(["sea".to_owned()].into()),
@@ -689,7 +677,7 @@ async fn a_restore_begins_at_once_and_keeps_to_its_rate() {
 async fn buckets_with_default_properties_need_no_remark() {
     let (old, new) = (Cluster::start(3), Cluster::start(1));
     let (old, new) = (old.client(), new.client());
-    old.bucket("tags").kind(Kind::Set).ensure().await.unwrap();
+    old.ensure_bucket("tags").kind(Kind::Set).await.unwrap();
     old.bucket("tags").set("photo").add("sea").await.unwrap();
     let destination = Destination::new();
     destination.back_up(&old).await;
@@ -754,7 +742,7 @@ async fn credentials_are_restored_only_on_request() {
 async fn without_a_region_a_backup_is_partial() {
     let cluster = Cluster::in_regions(&["eu", "us"]);
     let client = cluster.client_at(1);
-    let far = client.bucket("far").regions(["us"]).ensure().await.unwrap();
+    let far = client.ensure_bucket("far").regions(["us"]).await.unwrap();
     let destination = Destination::new();
     for round in ["1", "2"] {
         far.put("changed", round).await.unwrap();
@@ -764,7 +752,7 @@ async fn without_a_region_a_backup_is_partial() {
     }
     let expected = contents(&client, &["far"]).await;
     assert_eq!(expected.len(), 2);
-    let late = client.bucket("late").regions(["us"]).ensure().await;
+    let late = client.ensure_bucket("late").regions(["us"]).await;
     late.unwrap().put("k", "v").await.unwrap();
     cluster.stop(2);
     // The second one shares no files with earlier backups.

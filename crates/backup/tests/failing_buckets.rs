@@ -200,7 +200,7 @@ async fn with_a_node_down_only_the_buckets_that_need_it_are_missing() {
     let restored = to.restore(&new, &backup).await;
     assert_eq!((restored.keys, &restored.missing), (2, &backup.missing));
     assert!(!restored.is_complete());
-    new.bucket("a").drop().await.unwrap();
+    new.drop_bucket("a").await.unwrap();
     let restored = to.restore_with(&new, &backup, &only("a")).await;
     assert!(restored.is_complete(), "{restored:?}");
 }
@@ -418,7 +418,7 @@ async fn a_restore_creates_a_dropped_bucket_but_fails_one_that_is_dropped_meanwh
     let to = Destination::new();
     let backup = to.back_up(&old).await;
     create_with(&new, "implicit", &[("kind", "lww")]).await;
-    new.bucket("implicit").drop().await.unwrap();
+    new.drop_bucket("implicit").await.unwrap();
     let strict = proxy(&new, |request| match request {
         Request::Write(write) if write.keys[0].bucket == "dropped" => Some(Refusal::NotFound(
             MissingResource::Other("dropped".to_owned()),

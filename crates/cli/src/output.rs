@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use comfy_table::{CellAlignment, ContentArrangement, presets};
 use quorate_protocol::Value;
 use quorate_report::Warning;
@@ -190,31 +190,6 @@ pub(crate) fn table(headings: &[&str]) -> Table {
     Table(table)
 }
 
-/// The text of an empty context: the key had no value when it was read.
-const NO_VALUE: &str = "none";
-
-/// Formats a context as it appears everywhere outside of the protocol: base64url without padding.
-pub(crate) fn context_text(context: &[u8]) -> String {
-    match context {
-        [] => NO_VALUE.to_owned(),
-        context => URL_SAFE_NO_PAD.encode(context),
-    }
-}
-
-/// Parses a context that [`context_text`] has formatted.
-pub(crate) fn parse_context(text: &str) -> Result<bytes::Bytes, String> {
-    if text == NO_VALUE {
-        return Ok(bytes::Bytes::new());
-    }
-    let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|error| {
-        format!(
-            "{error}: give the context of an earlier answer, unchanged, in base64url without \
-             padding, or none"
-        )
-    })?;
-    Ok(bytes.into())
-}
-
 /// Adds the fencing token of a write to its result, if there is one.
 pub(crate) fn with_token(mut document: serde_json::Value, token: Option<u64>) -> serde_json::Value {
     if let Some(token) = token {
@@ -274,15 +249,5 @@ mod tests {
                 .unwrap();
             assert_eq!(String::from_utf8(shown.stdout).unwrap(), text, "{echo}");
         }
-    }
-
-    #[test]
-    fn contexts_can_be_converted_to_text_and_back() {
-        let bytes = [0u8, 0xff, 0xfe, 62, 63];
-        let text = context_text(&bytes);
-        assert_eq!(parse_context(&text).unwrap().as_ref(), bytes);
-        assert_eq!(parse_context(&context_text(&[])).unwrap(), "");
-        assert!(parse_context("not base64!").is_err());
-        assert!(parse_context("AA==").is_err(), "padding is not ours");
     }
 }

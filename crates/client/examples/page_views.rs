@@ -8,7 +8,7 @@ use quorate_client::{Client, Error, Kind};
 
 /// Counts ten views. Returns the total of all runs.
 pub async fn run(client: &Client) -> Result<i64, Error> {
-    let views = client.bucket("views").kind(Kind::Counter).ensure().await?;
+    let views = client.ensure_bucket("views").kind(Kind::Counter).await?;
     let home = views.counter("home");
     for _ in 0..10 {
         home.incr().await?;

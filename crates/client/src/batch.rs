@@ -1,135 +1,96 @@
 //! Atomic batches: several writes to one key group, that is, to keys with the same partition key.
 
-use bytes::Bytes;
 use quorate_protocol::{Action, Answer, KeyWrite, Request, Write};
 
 use crate::bucket::Bucket;
+use crate::context::Context;
+use crate::counter::IncrementRequest;
 use crate::crdt::CrdtUpdateRequest;
 use crate::entry::Entry;
-use crate::error::Error;
 use crate::explain::ExplainOutput;
-use crate::fencing::fenced;
-use crate::requests::{RequestBuilder, awaited, unexpected};
-use crate::writes::{DeleteRequest, PutRequest, write_options};
+use crate::fencing::impl_write_request;
+use crate::options::write_options;
+use crate::requests::{RequestBuilder, unexpected};
+use crate::writes::{DeleteRequest, PutRequest};
 
-/// Several writes to one group under construction: await it to send them. Either all of them
-/// succeed or none. The result has the context of each written value, in the order of the writes,
-/// and `None` for deletes and changes. Without any writes, the result is empty.
-///
-/// A batch has up to 1,000 writes, and its values are together at most as large as the largest
-/// value. It cannot belong to a [session](crate::Client::in_session).
-///
-/// Sends one request at a time. If the future is dropped before it is ready, either all writes may
-/// happen or none.
-#[must_use = "a request is sent when it is awaited"]
-#[derive(Clone, Debug)]
-pub struct BatchRequest(RequestBuilder<Write>, Bucket);
-
-/// A write that can be part of a batch: a [`PutRequest`], a [`DeleteRequest`] or a
-/// [`CrdtUpdateRequest`].
-pub trait BatchOperation: sealed::Sealed {}
-
-impl<W: sealed::Sealed> BatchOperation for W {}
-
-mod sealed {
-    use quorate_protocol::Write;
-
-    use crate::error::Error;
-
-    pub trait Sealed {
-        /// The write, or the error for an invalid argument.
-        fn into_write(self) -> Result<Write, Error>;
-    }
-}
-
-/// The write, unless it has an option that only the whole batch can have.
-fn part_of_batch(mut draft: RequestBuilder<Write>) -> Result<Write, Error> {
-    let of_batch = ["r", "pr", "w", "pw", "dw", "sloppy", "timeout"];
-    if let Some(option) = of_batch.into_iter().find(|option| draft.is_given(option)) {
-        draft.refuse(format!(
-            "a write in a batch has no {option}: set it for the whole batch"
-        ));
-    }
-    if draft.is_given("return_body") {
-        draft.refuse("a batch returns no values: leave return_body out".to_owned());
-    }
-    if draft.client.is_in_session() {
-        draft.refuse("a write in a session cannot be part of a batch".to_owned());
-    }
-    draft.checked()
-}
-
-impl sealed::Sealed for PutRequest {
-    fn into_write(self) -> Result<Write, Error> {
-        part_of_batch(self.0)
-    }
-}
-
-impl sealed::Sealed for DeleteRequest {
-    fn into_write(self) -> Result<Write, Error> {
-        part_of_batch(self.0)
-    }
-}
-
-impl<R> sealed::Sealed for CrdtUpdateRequest<R> {
-    fn into_write(self) -> Result<Write, Error> {
-        part_of_batch(self.0)
-    }
-}
+const NO_SESSIONS: &str = "batches do not support sessions; use a client without a session";
 
 impl Bucket {
-    /// Begins a batch: several writes to keys of one [group](Bucket::group_by), which succeed or
-    /// fail together. The keys may be in several buckets, if these have the same groups and the
-    /// same replicas.
+    /// Starts an atomic batch of writes to one [key group](crate::EnsureBucketRequest::group_by).
+    /// The keys may span buckets that have the same replica set, group separator and
+    /// `local_conditions`.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// let (orders, carts) = (client.bucket("orders"), client.bucket("carts"));
-    /// let batch = orders.batch().write(orders.put("ada/0017", "tea"));
-    /// batch.write(carts.set("ada/next").remove("tea")).await?;
+    /// let orders = client.ensure_bucket("orders").group_by("/").await?;
+    /// orders
+    ///     .batch()
+    ///     .write(orders.put("ada/0017", "tea").if_absent())
+    ///     .write(orders.delete("ada/draft"))
+    ///     .await?;
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias = "transaction")]
     pub fn batch(&self) -> BatchRequest {
-        let draft = RequestBuilder::new(self.client.clone(), Write::default());
-        BatchRequest(draft, self.clone())
+        let mut builder = RequestBuilder::new(&self.client, Write::default());
+        if self.client.is_in_session() {
+            builder.invalidate(NO_SESSIONS);
+        }
+        let bucket = self.name.clone();
+        BatchRequest { builder, bucket }
     }
 }
 
+/// An atomic batch, created by [`Bucket::batch`]. Either all its writes are applied or none.
+///
+/// Await it to get one `Option<Context>` per write, in order: `Some` for a put, and `None` for a
+/// delete or CRDT update. An empty batch succeeds without a request.
+///
+/// A batch holds up to 1,000 writes to distinct keys, and the value size limit applies to their
+/// total. It cannot be part of a [session](crate::Client::in_session).
+#[must_use = "requests do nothing unless awaited"]
+#[derive(Clone, Debug)]
+pub struct BatchRequest {
+    builder: RequestBuilder<Write>,
+    bucket: String,
+}
+
 impl BatchRequest {
-    /// Adds a write. The batch is refused if the write has quorums or a timeout of its own.
+    /// Adds a write. Set quorums, `sloppy` and the timeout on the batch; on a write they are an
+    /// error.
     pub fn write(mut self, write: impl BatchOperation) -> Self {
         match write.into_write() {
-            Ok(write) => self.0.request.keys.extend(write.keys),
-            Err(error) => self.0.refuse(error.to_string()),
+            Ok(write) => self.builder.request.keys.extend(write.keys),
+            Err(reason) => self.builder.invalidate(reason),
         }
         self
     }
 
-    /// Deletes what was read of these keys, which are in the bucket that began the batch. What
-    /// others have written since stays.
+    /// Deletes these entries from the bucket that started the batch. Versions written since the
+    /// entries were read survive.
     pub fn delete_entries<'a>(mut self, entries: impl IntoIterator<Item = &'a Entry>) -> Self {
-        let delete = |entry: &Entry| KeyWrite {
-            context: Some(entry.context.clone()),
-            ..KeyWrite::new(&self.1.name, &entry.key, Action::Delete)
-        };
-        self.0.request.keys.extend(entries.into_iter().map(delete));
+        let deletes = entries.into_iter().map(|entry| KeyWrite {
+            context: Some(entry.context.clone().into()),
+            ..KeyWrite::new(&self.bucket, &entry.key, Action::Delete)
+        });
+        self.builder.request.keys.extend(deletes);
         self
     }
 
     write_options!();
 
-    async fn run(mut self) -> ExplainOutput<Vec<Option<Bytes>>> {
-        self.0.check_options();
-        if self.0.request.keys.is_empty() {
-            return ExplainOutput::unsent(self.0.checked().map(|_| Vec::new()));
+    async fn run(mut self) -> ExplainOutput<Vec<Option<Context>>> {
+        self.builder.check_options();
+        if self.builder.request.keys.is_empty() {
+            return ExplainOutput::unsent(self.builder.validate().map(|()| Vec::new()));
         }
-        let explained = self.0.send(Request::Write).await;
-        explained.and_then(|answer| match answer {
+        let output = self.builder.send(Request::Write).await;
+        output.and_then(|answer| match answer {
             Answer::Keys(keys) => {
                 let contexts = keys.iter().map(|key| key.context().clone());
                 Ok(contexts
-                    .map(|context| (!context.is_empty()).then_some(context))
+                    .map(|context| (!context.is_empty()).then(|| context.into()))
                     .collect())
             }
             other => Err(unexpected(&other, true)),
@@ -137,5 +98,50 @@ impl BatchRequest {
     }
 }
 
-awaited!(BatchRequest => Vec<Option<Bytes>>);
-fenced!(BatchRequest => Vec<Option<Bytes>>);
+impl_write_request!(BatchRequest => Vec<Option<Context>>);
+
+/// A write that can be part of a [batch](Bucket::batch). This trait is sealed.
+pub trait BatchOperation: sealed::Sealed {}
+
+mod sealed {
+    pub trait Sealed {
+        /// Returns the write, or the reason why it is invalid in a batch.
+        fn into_write(self) -> Result<quorate_protocol::Write, String>;
+    }
+}
+
+macro_rules! impl_batch_operation {
+    ($($request:ty),*) => {$(
+        impl BatchOperation for $request {}
+
+        impl sealed::Sealed for $request {
+            fn into_write(self) -> Result<Write, String> {
+                build_operation(self.builder)
+            }
+        }
+    )*};
+}
+
+impl_batch_operation!(
+    PutRequest,
+    DeleteRequest,
+    CrdtUpdateRequest,
+    IncrementRequest
+);
+
+fn build_operation(builder: RequestBuilder<Write>) -> Result<Write, String> {
+    for &option in builder.options_set() {
+        let hint = match option {
+            "r" | "pr" | "w" | "pw" | "dw" | "sloppy" | "timeout" => "set it on the batch",
+            "return_body" => "read the key afterwards",
+            _ => continue,
+        };
+        return Err(format!(
+            "{option} has no effect on a write in a batch; {hint}"
+        ));
+    }
+    if builder.client.is_in_session() {
+        return Err(NO_SESSIONS.to_owned());
+    }
+    builder.build()
+}

@@ -1,5 +1,6 @@
 //! Managing buckets: creating them, changing their properties, and dropping them.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use quorate_protocol::{Answer, BucketAction, BucketKind, PropertyChanges, Request};
@@ -8,24 +9,25 @@ use crate::bucket::Bucket;
 use crate::client::Client;
 use crate::error::Error;
 use crate::quorum::IntoQuorum;
-use crate::requests::{given_twice, unexpected};
+use crate::requests::{BoxFuture, RequestBuilder, unexpected};
 use crate::ttl::Ttl;
 
-/// The kind of the values in a bucket.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The data type of a bucket's values.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Kind {
-    /// Bytes. Values that are written at the same time are kept as siblings. This is the default.
+    /// Bytes or JSON. Concurrent writes are kept as siblings.
+    #[default]
     Register,
-    /// Bytes. The last write wins, by the clocks of the nodes.
+    /// Bytes or JSON. The last write wins, by the nodes' clocks.
     Lww,
-    /// A number that clients add to.
+    /// A [`Counter`](crate::Counter).
     Counter,
-    /// A set of texts.
+    /// A [`Set`](crate::Set) of strings.
     Set,
-    /// A map of fields. Each field is a counter, a set, a map, a flag or a text.
+    /// A [`Map`](crate::Map) of counters, sets, maps, registers and flags.
     Map,
-    /// The values of Redis clients: strings, hashes, sets, sorted sets and lists.
+    /// Redis strings, hashes, sets, sorted sets and lists.
     Redis,
 }
 
@@ -63,15 +65,16 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What a bucket gives up during a network partition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// A bucket's consistency model.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Consistency {
     /// Writes succeed on each side of a network partition that can form a sloppy quorum. The
     /// replicas converge afterwards. This is the default.
+    #[default]
     Eventual,
-    /// The gets and writes of each key or group are linearizable. They fail without a majority of
-    /// the primaries.
+    /// Gets and writes are linearizable per key or key group, and fail without a majority of the
+    /// primaries. Required for [locks](Bucket::lock).
     Linearizable,
 }
 
@@ -96,27 +99,27 @@ impl fmt::Display for Consistency {
 pub struct BucketDescription(pub(crate) quorate_protocol::BucketDescription);
 
 impl BucketDescription {
-    /// Its name.
+    /// Returns the bucket name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Whether it was created explicitly. If not, it has the cluster's default properties, except
-    /// for the kind of a Redis database.
+    /// Returns whether the bucket was created explicitly. Otherwise it has the cluster's default
+    /// properties, except for the kind of a Redis database.
     #[must_use]
     pub fn is_created(&self) -> bool {
         self.0.created
     }
 
-    /// The kind of its values. `None` if only later versions of the client know it.
+    /// Returns the bucket kind, or `None` if this client version does not know it.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
         let kind: BucketKind = self.0.kind.parse().ok()?;
         Some(kind.into())
     }
 
-    /// Its consistency model.
+    /// Returns the consistency model.
     #[must_use]
     pub fn consistency(&self) -> Consistency {
         match self.0.consistency {
@@ -125,165 +128,125 @@ impl BucketDescription {
         }
     }
 
-    /// The name of its replica set. All buckets of a set have the same `n`, regions and home.
+    /// Returns the name of the replica set, whose buckets share `n`, regions and home region.
     #[must_use]
     pub fn replica_set(&self) -> &str {
         &self.0.replica_set
     }
 
-    /// The home region of its replica set, which has the write owners. `None` if the bucket has no
-    /// replicas.
+    /// Returns the home region, which hosts the write owners. `None` if the bucket has no replicas.
     #[must_use]
     pub fn home(&self) -> Option<&str> {
         self.0.home.as_deref()
     }
 
-    /// The properties by name, as `quorate bucket show` prints them. Properties without a value are
-    /// left out.
+    /// Returns name-value pairs as `quorate bucket show` prints them, omitting unset properties.
     #[must_use]
     pub fn properties(&self) -> Vec<(&'static str, String)> {
         self.0.properties()
     }
 }
 
-/// The properties that a program needs in a bucket: call [`EnsureBucketRequest::ensure`] to
-/// set them.
+/// A request to create or reconfigure a bucket, created by [`Client::ensure_bucket`]. Await it to
+/// get the [`Bucket`].
 ///
-/// ```no_run
-/// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-/// use std::time::Duration;
-/// use quorate_client::Kind;
-///
-/// let views = client.bucket("views").kind(Kind::Counter).ensure().await?;
-/// views.counter("home").incr().await?;
-/// let half_an_hour = Duration::from_secs(1_800);
-/// let sessions = client.bucket("sessions").ttl(half_an_hour).ensure().await?;
-/// sessions.put("7d0f1b", "ada").await?;
-/// # Ok(())
-/// # }
-/// ```
-#[must_use = "`ensure` creates or changes the bucket"]
+/// The properties are stored in the cluster and affect **all clients**.
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
 pub struct EnsureBucketRequest {
-    bucket: Bucket,
-    properties: PropertyChanges,
-    /// The first invalid argument, which `ensure` reports.
-    invalid: Option<String>,
+    builder: RequestBuilder<PropertyChanges>,
+    name: String,
 }
 
-/// Defines a method for each property. The one of [`Bucket`] begins a [`EnsureBucketRequest`].
 macro_rules! properties {
-    ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) => $converted:expr;)*) => {
-        impl EnsureBucketRequest {
-            $($(#[$doc])*
-            pub fn $name(mut self, $value: $type) -> Self {
-                let converted: Result<_, String> = $converted;
-                match converted {
-                    Ok(_) if self.properties.$name.is_some() => {
-                        self.invalid.get_or_insert(given_twice(stringify!($name)));
-                    }
-                    Ok(converted) => self.properties.$name = Some(converted),
-                    Err(why) => {
-                        self.invalid.get_or_insert(format!("{}: {why}", stringify!($name)));
-                    }
-                }
-                self
-            })*
+    ($($(#[$doc:meta])* $name:ident($value:ident: $type:ty) => $field:ident = $new:expr;)*) => {$(
+        $(#[$doc])*
+        pub fn $name(mut self, $value: $type) -> Self {
+            self.builder.mark_set(stringify!($name));
+            self.builder.request.$field = Some($new);
+            self
         }
-
-        /// The properties of a bucket. [`EnsureBucketRequest::ensure`] sets them.
-        impl Bucket {
-            $($(#[$doc])*
-            pub fn $name(&self, $value: $type) -> EnsureBucketRequest {
-                self.setup().$name($value)
-            })*
-        }
-    };
+    )*};
 }
 
-properties! {
-    /// The kind of its values. It is fixed at creation.
-    kind(kind: Kind) => Ok(kind.into());
-
-    /// The consistency model. It is fixed at creation. A linearizable bucket refuses properties
-    /// that would weaken it. Its default is to have replicas in one region only.
-    consistency(consistency: Consistency) => Ok(consistency.into());
-
-    /// The separator of groups, for example `/`. All keys with the same text before the first
-    /// separator form a group. They are stored together, so that a [`range`](Bucket::range) reads
-    /// them from one place, and a [`batch`](Bucket::batch) writes all or none. It is fixed at
-    /// creation. An empty text means no groups.
-    group_by(separator: impl Into<String>) => Ok(separator.into());
-
-    /// The name of the replica set, which is like a keyspace in Cassandra. The first bucket with a
-    /// name creates that set. It is fixed at creation. With `quorate replica-set alter`, an
-    /// operator changes `n` and the regions for all buckets of a set.
-    replica_set(name: impl Into<String>) => Ok(name.into());
-
-    /// The number of replicas in each region. Only an operator can change it after the creation.
-    /// `ensure` then fails with the old number, so leave it out if the replica set exists.
-    n(replicas: u8) => Ok(replicas);
-
-    /// The regions that have replicas. The default is those of the replica set `default`. Like
-    /// `n`, only an operator can change them after the creation.
-    regions(regions: impl IntoIterator<Item = impl Into<String>>) => {
-        let mut regions: Vec<String> = regions.into_iter().map(Into::into).collect();
-        regions.sort_unstable();
-        regions.dedup();
-        Ok(regions)
-    };
-
-    /// The default of `r` for requests.
-    r(quorum: impl IntoQuorum) => quorum.into_quorum();
-
-    /// The default of `w` for requests.
-    w(quorum: impl IntoQuorum) => quorum.into_quorum();
-
-    /// The default of `pr` for requests.
-    pr(quorum: impl IntoQuorum) => quorum.into_quorum();
-
-    /// The default of `pw` for requests.
-    pw(quorum: impl IntoQuorum) => quorum.into_quorum();
-
-    /// The default of `dw` for requests.
-    dw(quorum: impl IntoQuorum) => quorum.into_quorum();
-
-    /// The maximum number of siblings that a key may have after a put.
-    max_siblings(siblings: u32) => Ok(siblings);
-
-    /// The time to live of values whose put does not set one. Only buckets of kind
-    /// [`Register`](crate::Kind::Register) can have this.
-    ttl(ttl: impl Into<Ttl>) => Ok(ttl.into().0);
-
-    /// Whether other nodes may replace unreachable primaries, if a request does not say so.
-    sloppy(is_sloppy: bool) => Ok(is_sloppy);
-
-    /// Whether conditions hold within a region, and not in the whole cluster. Conditional writes
-    /// then wait for no other region, but of several with the same condition, one succeeds in each
-    /// region.
-    local_conditions(are_local: bool) => Ok(are_local);
+macro_rules! default_quorums {
+    ($($name:ident => $field:ident),*) => {$(
+        #[doc = concat!("Sets `", stringify!($field), "` for requests that do not specify it.")]
+        pub fn $name(mut self, quorum: impl IntoQuorum) -> Self {
+            self.builder.request.$field = self.builder.quorum(stringify!($name), quorum);
+            self
+        }
+    )*};
 }
 
 impl EnsureBucketRequest {
-    /// Creates the bucket, or changes it, unless it has these properties. An existing bucket keeps
-    /// its other properties. This needs the role `buckets` only if something has to be changed.
-    ///
-    /// Any number of programs can call this at the same time, and after an error it can be called
-    /// again. If the future is dropped before it is ready, the change may happen or not.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any write. Refused as a conflict if the bucket was created or has keys, and
-    /// has another kind, consistency, separator of groups, replica set, `n` or regions.
-    pub async fn ensure(self) -> Result<Bucket, Error> {
-        if let Some(reason) = self.invalid {
-            return Err(Error::InvalidRequest { reason });
+    properties! {
+        /// Sets the data type of the values. Fixed at creation.
+        kind(kind: Kind) => kind = kind.into();
+
+        /// Sets the consistency model. Fixed at creation. A linearizable bucket rejects properties
+        /// that would weaken it, and is replicated in one region by default.
+        consistency(consistency: Consistency) => consistency = consistency.into();
+
+        /// Sets the key group separator, such as `/`. Fixed at creation; empty disables groups.
+        ///
+        /// The text before the first separator is the partition key. Keys that share it are stored
+        /// together, which allows single-partition [scans](Bucket::range) and atomic
+        /// [batches](Bucket::batch).
+        group_by(separator: impl Into<String>) => group_by = separator.into();
+
+        /// Sets the replica set, whose buckets share `n` and regions. Fixed at creation. The first
+        /// bucket that names a replica set creates it.
+        replica_set(name: impl Into<String>) => replica_set = name.into();
+
+        /// Sets the replication factor per region.
+        ///
+        /// After creation, only `quorate replica-set alter` changes it, and a request with the old
+        /// value then fails. Omit it if the replica set exists.
+        #[doc(alias = "replication_factor")]
+        n(replicas: u8) => n = replicas;
+
+        /// Sets the regions that store replicas. Defaults to those of the `default` replica set.
+        /// Like [`n`](Self::n), only an operator can change them later.
+        regions(regions: impl IntoIterator<Item = impl Into<String>>) => regions = {
+            let sorted: BTreeSet<String> = regions.into_iter().map(Into::into).collect();
+            sorted.into_iter().collect()
+        };
+
+        /// Sets the maximum number of siblings that a put may leave.
+        max_siblings(siblings: u32) => max_siblings = siblings;
+
+        /// Sets whether conditions are checked per region. Conditional writes then avoid
+        /// cross-region round trips, but one competing write can succeed in each region.
+        local_conditions(are_local: bool) => local_conditions = are_local;
+
+        /// Sets the TTL for new values whose write does not specify one.
+        default_ttl(ttl: impl Into<Ttl>) => ttl = ttl.into().0;
+
+        /// Sets `sloppy` for requests that do not specify it.
+        default_sloppy(is_sloppy: bool) => sloppy = is_sloppy;
+    }
+
+    default_quorums!(default_r => r, default_pr => pr);
+    default_quorums!(default_w => w, default_pw => pw, default_dw => dw);
+
+    async fn run(self) -> Result<Bucket, Error> {
+        self.builder.validate()?;
+        let (client, wanted) = (self.builder.client, self.builder.request);
+        let bucket = client.bucket(self.name);
+        if !has(&bucket.properties().await?.0, &wanted) {
+            bucket.manage(BucketAction::Set(wanted)).await?;
         }
-        if !has(&self.bucket.properties().await?.0, &self.properties) {
-            let set = BucketAction::Set(self.properties);
-            self.bucket.manage(set).await?;
-        }
-        Ok(self.bucket)
+        Ok(bucket)
+    }
+}
+
+impl IntoFuture for EnsureBucketRequest {
+    type Output = Result<Bucket, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
     }
 }
 
@@ -316,55 +279,66 @@ fn has(known: &quorate_protocol::BucketDescription, wanted: &PropertyChanges) ->
         && is(known.local_conditions, &wanted.local_conditions)
 }
 
-/// Managing the bucket. Each method sends one request at a time. If the future of a change is
-/// dropped before it is ready, the change may happen or not.
 impl Bucket {
-    fn setup(&self) -> EnsureBucketRequest {
-        EnsureBucketRequest {
-            bucket: self.clone(),
-            properties: PropertyChanges::default(),
-            invalid: None,
-        }
-    }
-
-    /// Creates the bucket if it is missing. To set properties, begin with [`Bucket::kind`],
-    /// [`Bucket::ttl`] or another one, and end with [`EnsureBucketRequest::ensure`].
+    /// Fetches the bucket's properties, or the cluster's defaults if it was never created.
     ///
     /// # Errors
     ///
-    /// As [`EnsureBucketRequest::ensure`].
-    pub async fn ensure(&self) -> Result<Bucket, Error> {
-        self.setup().ensure().await
-    }
-
-    /// The properties of the bucket. If it was never created, these are the cluster's defaults.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any read.
+    /// Any read error.
+    #[doc(alias = "describe")]
     pub async fn properties(&self) -> Result<BucketDescription, Error> {
         self.manage(BucketAction::Show).await.map(BucketDescription)
     }
-
-    /// Drops the bucket with everything in it. The name can be used again at once, and a new bucket
-    /// of this name starts empty. If the bucket was created explicitly, writes are rejected as
-    /// not found until it is created again.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any write. If the outcome is unknown, the drop may still spread later. It is
-    /// safe to drop the bucket again, but this also drops what was written in the meantime.
-    pub async fn drop(&self) -> Result<(), Error> {
-        self.manage(BucketAction::Drop).await.map(|_| ())
-    }
 }
 
+/// Bucket management. These requests use the [client's timeout](Client::with_timeout).
 impl Client {
-    /// Lists the buckets that were created or written to, by name.
+    /// Creates a bucket, or updates it to have the given properties. Resolves to the [`Bucket`].
+    ///
+    /// The call is idempotent, so every instance of an application can make it at startup.
+    /// Unspecified properties are unchanged. The `buckets` role is required only for a change.
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// use quorate_client::Kind;
+    /// use std::time::Duration;
+    ///
+    /// let views = client.ensure_bucket("views").kind(Kind::Counter).await?;
+    /// let cache = client.ensure_bucket("cache").default_ttl(Duration::from_secs(60)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
-    /// The errors of any read.
+    /// Any write error. [`Refusal::Conflict`](crate::Refusal::Conflict) if the bucket was created
+    /// or has keys, and differs in kind, consistency, group separator, replica set, `n` or regions.
+    #[doc(alias("create_bucket", "update_bucket"))]
+    pub fn ensure_bucket(&self, name: impl Into<String>) -> EnsureBucketRequest {
+        EnsureBucketRequest {
+            builder: RequestBuilder::new(self, PropertyChanges::default()),
+            name: name.into(),
+        }
+    }
+
+    /// Drops a bucket and all its data. The name can be reused immediately. If the bucket was
+    /// created explicitly, writes are rejected until it is created again.
+    ///
+    /// # Errors
+    ///
+    /// Any write error. After an unknown outcome, the drop may still take effect. A retry also
+    /// drops anything written in the meantime.
+    #[doc(alias = "delete_bucket")]
+    pub async fn drop_bucket(&self, name: impl Into<String>) -> Result<(), Error> {
+        self.bucket(name).manage(BucketAction::Drop).await?;
+        Ok(())
+    }
+
+    /// Lists the buckets that were created or written to, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Any read error.
     pub async fn buckets(&self) -> Result<Vec<BucketDescription>, Error> {
         match self.call(Request::Buckets, None).await? {
             Answer::Buckets(buckets) => Ok(buckets.into_iter().map(BucketDescription).collect()),

@@ -1,12 +1,13 @@
 //! The client, and the state that its clones share.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use quorate_crdt::Grouping;
 use quorate_notify::Watches;
-use quorate_protocol::{BucketDescription, Request, TIMEOUT_DEFAULT, Trace};
+use quorate_protocol::{BucketDescription, BucketKind, Request, TIMEOUT_DEFAULT, Trace};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use tokio::time::Instant;
 
@@ -30,13 +31,12 @@ const HEDGES_BURST: u64 = 32;
 const RETRIES_PERCENT: u64 = 20;
 const RETRIES_BURST: u64 = 1_000;
 
-/// A client of a cluster. It is cheap to clone and can be used from any thread. All clones share
-/// one connection per node. The client lives on the tokio runtime in which it was connected.
+/// A connection pool to a cluster. Create it with [`from_env`](Self::from_env) or
+/// [`connect`](Self::connect), and access data through a [`bucket`](Self::bucket).
 ///
-/// The client follows the cluster's layout. If nodes refuse a request because it was made with an
-/// older layout, they have done nothing. The client then asks for the new layout and restarts the
-/// request.
-#[derive(Clone, Debug)]
+/// Cloning is cheap, and all clones share one connection per node. The client works from any thread
+/// while the tokio runtime that connected it is running. It follows layout changes automatically.
+#[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     /// The trace that its requests belong to.
@@ -45,6 +45,18 @@ pub struct Client {
     pub(crate) session: Option<Session>,
     /// Whether its requests are the cluster's own commands, which may touch internal buckets.
     pub(crate) is_command: bool,
+    /// The default request timeout.
+    pub(crate) timeout: Duration,
+}
+
+/// Omits the layout and the connections, which would swamp the output of every handle.
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("endpoints", &self.shared.endpoints)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug)]
@@ -63,8 +75,8 @@ pub(crate) struct Shared {
     /// The groupings of the buckets whose properties the client was told. With them, it sends
     /// requests directly to a replica. If it does not know a grouping, a node forwards the request.
     groupings: Mutex<BTreeMap<String, Grouping>>,
-    /// Whether each touched bucket had CRDTs when the client last asked.
-    pub(crate) has_crdts: Mutex<BTreeMap<String, bool>>,
+    /// The last known kind of each bucket that was read with `touch`.
+    pub(crate) bucket_kinds: Mutex<BTreeMap<String, BucketKind>>,
     /// The limits on hedged requests and on retries.
     pub(crate) hedges: Budget,
     pub(crate) retries: Budget,
@@ -149,7 +161,7 @@ impl Client {
             refreshing: tokio::sync::Mutex::default(),
             op_ids: OpIds::default(),
             groupings: Mutex::default(),
-            has_crdts: Mutex::default(),
+            bucket_kinds: Mutex::default(),
             hedges: Budget::new(HEDGES_PERCENT, HEDGES_BURST),
             retries: Budget::new(RETRIES_PERCENT, RETRIES_BURST),
             metrics: ClientMetrics::default(),
@@ -165,13 +177,36 @@ impl Client {
             trace: None,
             session: None,
             is_command: false,
+            timeout: TIMEOUT_DEFAULT,
         }
     }
 
-    /// The same client, whose requests belong to a trace. `traceparent` is the value of the header
-    /// of this name, as defined by [W3C Trace Context](https://www.w3.org/TR/trace-context/). The
-    /// spans that nodes record for these requests are children of the span in that value. Nodes
-    /// name the trace in everything that they log about a request.
+    /// Returns a clone with another default request timeout. The initial default is 5 seconds.
+    ///
+    /// Handles inherit the timeout from their client, and a request's own `timeout` overrides it.
+    /// A request returns at most half a second after its timeout. The default does not apply to
+    /// watches, mirrors or [locks](crate::LockRequest::timeout).
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), quorate_client::Error> {
+    /// use quorate_client::Client;
+    /// use std::time::Duration;
+    ///
+    /// let client = Client::from_env().await?.with_timeout(Duration::from_secs(1));
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
+        Client {
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone whose requests join a distributed trace. `traceparent` is the value of the
+    /// [W3C Trace Context](https://www.w3.org/TR/trace-context/) header. Nodes record child spans
+    /// and include the trace id in their logs.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -183,7 +218,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidRequest`] if the text is not the value of such a header.
+    /// [`Error::InvalidRequest`] if `traceparent` is malformed.
     pub fn with_traceparent(&self, traceparent: &str) -> Result<Client, Error> {
         let trace = traceparent.parse();
         Ok(Client {
@@ -196,8 +231,8 @@ impl Client {
         self.session.is_some()
     }
 
-    /// The same client, which makes its requests on keys in this session. Its listings, watches and
-    /// batches fail with [`Error::InvalidRequest`], because they have no sessions.
+    /// Returns a clone whose requests have the guarantees of a [`Session`]. Its scans, watches,
+    /// batches and locks fail with [`Error::InvalidRequest`], because they do not support sessions.
     #[must_use]
     pub fn in_session(&self, session: &Session) -> Client {
         Client {
@@ -219,7 +254,11 @@ impl Client {
 
 /// When a request times out. Timeouts are capped at one year, because a longer one may exceed the
 /// range of the clock.
-pub(crate) fn deadline(timeout: Option<Duration>) -> Instant {
+pub(crate) fn deadline(timeout: Duration) -> Instant {
     let most = Duration::from_secs(365 * 24 * 3600);
-    Instant::now() + timeout.unwrap_or(TIMEOUT_DEFAULT).min(most)
+    Instant::now() + timeout.min(most)
+}
+
+pub(crate) fn remaining(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }

@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::local;
 
-/// The addresses of the cluster, and the client's certificate.
+/// Connection settings: endpoints, TLS credentials and region. For the request timeout, see
+/// [`Client::with_timeout`](crate::Client::with_timeout).
 ///
 /// ```
 /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -33,8 +34,7 @@ use crate::local;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
-    /// The QUIC addresses (`host:port`) of some nodes, at least one. The client learns the others
-    /// from the first node that answers.
+    /// The QUIC addresses (`host:port`) of one or more seed nodes. The client discovers the others.
     pub endpoints: Vec<String>,
     /// The cluster's CA certificate.
     pub ca: Pem,
@@ -42,15 +42,15 @@ pub struct ClientConfig {
     pub certificate: Pem,
     /// The certificate's private key.
     pub key: Pem,
-    /// The region that this client is in, by its name in the cluster's layout. All requests go to
-    /// nodes of this region, unless it is [down](crate#regions). Without this setting, the client
-    /// takes the region with the shortest round trip when it connects.
+    /// The client's local region, which receives all requests unless it is [down](crate#regions).
+    /// Defaults to the region with the lowest round-trip time at connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Whether the client moves to the nearest other region while its own is down. The default is
-    /// true. With false, requests fail in that time. Set it to false, and set `region`, if a read
-    /// must never miss a write because of a move, or for locks with `local_conditions`. False
-    /// without `region` is refused, unless all endpoints are in one region.
+    /// Whether to fail over to the nearest other region while the local one is down. Defaults to
+    /// `true`.
+    ///
+    /// Disable it if reads must never miss a write because of a failover, or for locks with
+    /// `local_conditions`. This requires `region`, unless all endpoints are in one region.
     #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
     pub region_failover: bool,
     /// The URLs of some nodes, for clients of the HTTP API. The Rust client does not use them.
@@ -66,16 +66,17 @@ fn is_enabled(setting: &bool) -> bool {
     *setting
 }
 
-/// A certificate or key in PEM: the file that contains it, or the text itself. A string that
-/// contains `-----BEGIN` is the text, and any other string is a path. Errors print paths, so use
-/// `Pem::Text` for a secret that may be malformed.
+/// A PEM certificate or key, as a file or inline.
+///
+/// A string converts to `Text` if it contains `-----BEGIN`, and to `File` otherwise. Errors print
+/// paths, so use `Pem::Text` for a secret that may be malformed.
 #[derive(Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 #[non_exhaustive]
 pub enum Pem {
     /// The path of the file. A connected client reloads it within five seconds of a change.
     File(PathBuf),
-    /// The text.
+    /// Inline PEM data.
     Text(String),
 }
 
@@ -98,6 +99,12 @@ impl From<&str> for Pem {
 impl From<PathBuf> for Pem {
     fn from(path: PathBuf) -> Self {
         Pem::File(path)
+    }
+}
+
+impl From<&Path> for Pem {
+    fn from(path: &Path) -> Self {
+        Pem::File(path.to_owned())
     }
 }
 
@@ -126,7 +133,7 @@ impl Pem {
     }
 }
 
-/// Why a client's configuration cannot be used.
+/// An error in the client configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -195,8 +202,8 @@ pub enum ConfigError {
 }
 
 impl ClientConfig {
-    /// The configuration for a cluster with these QUIC addresses (`host:port`), with the CA's
-    /// certificate, the client's certificate, and its private key.
+    /// Creates a configuration from seed addresses (`host:port`), the CA certificate, the client
+    /// certificate and its private key.
     #[must_use]
     pub fn new(
         endpoints: impl IntoIterator<Item = impl Into<String>>,
@@ -215,13 +222,13 @@ impl ClientConfig {
         }
     }
 
-    /// Finds the cluster by these environment variables. The `quorate` command uses the same ones.
+    /// Loads the configuration from the same environment variables as the CLI:
     ///
-    /// - `QUORATE_CONFIG` is the path of `client.toml`. Without it, this uses the cluster that the
-    ///   same user runs with `quorate dev`.
-    /// - `QUORATE_ENDPOINT` replaces the addresses in that file: one, or several separated by
-    ///   commas. The region in that file then does not apply.
-    /// - `QUORATE_REGION` replaces the region in that file.
+    /// - `QUORATE_CONFIG` is the path of `client.toml`. It defaults to that of the current user's
+    ///   `quorate dev` cluster.
+    /// - `QUORATE_ENDPOINT` overrides the endpoints with a comma-separated list, and clears the
+    ///   file's region.
+    /// - `QUORATE_REGION` overrides the region.
     ///
     /// # Errors
     ///
@@ -297,6 +304,22 @@ impl TryFrom<&str> for ClientConfig {
     }
 }
 
+macro_rules! impl_try_from_path {
+    ($($path:ty),* => $load:expr) => {$(
+        impl TryFrom<$path> for ClientConfig {
+            type Error = ConfigError;
+
+            /// Reads the configuration file at this path.
+            fn try_from(path: $path) -> Result<Self, ConfigError> {
+                $load(&path)
+            }
+        }
+    )*};
+}
+
+impl_try_from_path!(&Path, &PathBuf, PathBuf => ClientConfig::load);
+impl_try_from_path!(&String, String => <ClientConfig as TryFrom<&str>>::try_from);
+
 /// Whether this is the configuration of a node.
 fn is_node_config(text: &str) -> bool {
     let table = text.parse::<toml::Table>();
@@ -340,6 +363,7 @@ mod tests {
         assert_eq!(config.region, None);
         let same = ClientConfig::try_from(path.to_str().unwrap());
         assert_eq!(same.unwrap(), config);
+        assert_eq!(ClientConfig::try_from(&path).unwrap(), config);
         let error = ClientConfig::try_from("http://127.0.0.1:8080").unwrap_err();
         assert!(error.to_string().contains("Client::from_env()"), "{error}");
 

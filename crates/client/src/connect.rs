@@ -24,18 +24,17 @@ const FRAME_BYTES_MAX: usize = 1 << 30;
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 impl Client {
-    /// Connects to the cluster that the environment names ([`ClientConfig::from_env`]):
-    /// `QUORATE_CONFIG` is the path of its `client.toml`. Without this variable, it is the cluster
-    /// that the same user runs with `quorate dev`.
+    /// Connects with [`ClientConfig::from_env`]: to the cluster whose `client.toml` is in
+    /// `QUORATE_CONFIG`, or else to the current user's `quorate dev` cluster.
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`]. [`Error::Config`] if the environment names no cluster.
+    /// Those of [`Client::connect`], and [`Error::Config`] if neither exists.
     pub async fn from_env() -> Result<Client, Error> {
         Client::connect(ClientConfig::from_env()?).await
     }
 
-    /// Connects to the cluster of a [`ClientConfig`], or of the `client.toml` at a path:
+    /// Connects with a [`ClientConfig`] or the path of a `client.toml`.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), quorate_client::Error> {
@@ -44,17 +43,16 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// This takes at most 5 seconds. The client dials the endpoints in order. It dials the next one
-    /// as soon as a dial fails or takes long. The first endpoint that answers tells it the layout.
-    /// Without a configured region, it then looks for the nearest one. Dropping the future leaves
-    /// nothing behind.
+    /// The client tries the endpoints in order, and fetches the layout from the first that
+    /// responds. Without a configured region, it selects the nearest one. Connecting times out
+    /// after 5 seconds.
     ///
     /// # Errors
     ///
-    /// - [`Error::Config`] if the file cannot be read, if no endpoint is given, if the cluster has
-    ///   no region of the configured name, or if [`ClientConfig::region_failover`] needs a region.
-    /// - [`Error::Credentials`] or [`Error::Socket`] if the client cannot dial at all.
-    /// - [`Error::Unreachable`], with what happened at each endpoint.
+    /// - [`Error::Config`] if the configuration is unreadable or invalid.
+    /// - [`Error::Credentials`] or [`Error::Socket`] if the certificates or the socket are
+    ///   unusable.
+    /// - [`Error::Unreachable`] if no endpoint responds.
     pub async fn connect<C>(config: C) -> Result<Client, Error>
     where
         C: TryInto<ClientConfig>,
@@ -63,14 +61,15 @@ impl Client {
         Client::connect_timeout(config.try_into()?, CONNECT_TIMEOUT).await
     }
 
-    /// Like [`Client::connect`], with another timeout.
+    /// Like [`Client::connect`], with another connection timeout. For the request timeout, see
+    /// [`Client::with_timeout`].
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`].
-    pub async fn connect_timeout(config: ClientConfig, within: Duration) -> Result<Client, Error> {
-        let deadline = deadline(Some(within));
-        let client = Client::connect_to_first(config, within).await?;
+    /// Those of [`Client::connect`].
+    pub async fn connect_timeout(config: ClientConfig, timeout: Duration) -> Result<Client, Error> {
+        let deadline = deadline(timeout);
+        let client = Client::connect_to_first(config, timeout).await?;
         client.find_nearest_region(deadline).await;
         Ok(client)
     }
@@ -93,16 +92,19 @@ impl Client {
     ///
     /// As [`Client::connect`].
     #[doc(hidden)]
-    pub async fn connect_to_first(config: ClientConfig, within: Duration) -> Result<Client, Error> {
-        Client::open(config, within, DefaultLocalRegion::Nearest).await
+    pub async fn connect_to_first(
+        config: ClientConfig,
+        timeout: Duration,
+    ) -> Result<Client, Error> {
+        Client::open(config, timeout, DefaultLocalRegion::Nearest).await
     }
 
     async fn open(
         config: ClientConfig,
-        within: Duration,
+        timeout: Duration,
         default_region: DefaultLocalRegion,
     ) -> Result<Client, Error> {
-        let deadline = deadline(Some(within));
+        let deadline = deadline(timeout);
         if config.endpoints.is_empty() {
             return Err(ConfigError::NoEndpoints.into());
         }

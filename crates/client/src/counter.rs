@@ -1,129 +1,119 @@
-//! The handle for a counter, and additions with a bound.
+//! Counters and bounded increments.
 
 use quorate_crdt::{Bound, Operation, Value};
+use quorate_protocol::{BucketKind, Write};
 
-use crate::crdt::{CrdtUpdate, CrdtUpdateRequest, without_value};
-use crate::error::Error;
+use crate::client::{deadline, remaining};
+use crate::crdt::{CrdtUpdateRequest, read_back_error, read_back_options};
 use crate::explain::ExplainOutput;
-use crate::fencing::fenced;
-use crate::requests::{CONTEXT, awaited};
-use crate::value_path::{ValuePath, within};
+use crate::fencing::impl_write_request;
+use crate::options::{condition_options, idempotency_options, ttl_options, write_options};
+use crate::reads::GetRequest;
+use crate::requests::RequestBuilder;
+use crate::value_path::{ValuePath, type_mismatch, within};
 
-/// A counter. If several clients add to it at the same time, every addition counts.
+/// A handle to a counter CRDT, in which all concurrent increments count.
+///
+/// Created by [`Bucket::counter`](crate::Bucket::counter) or [`Map::counter`](crate::Map::counter).
+/// See the [example](crate#a-counter).
+#[must_use = "a handle sends no request by itself"]
 #[derive(Clone, Debug)]
 pub struct Counter(pub(crate) ValuePath);
 
 impl Counter {
-    /// Adds to the counter. A negative number subtracts. If the outcome is unknown, the client
-    /// sends an operation without a `ttl` again, and it counts once. Clones of the returned request
-    /// count once together.
-    ///
-    /// The answer is the new number. [`min`](CrdtUpdateRequest::min)
-    /// and [`max`](CrdtUpdateRequest::max)
-    /// limit it.
-    pub fn add(&self, by: i64) -> CrdtUpdateRequest<Increment> {
-        let change = self.0.change(Operation::Increment(by));
-        change.counting(self.clone(), by)
-    }
-
-    /// Adds 1.
-    pub fn incr(&self) -> CrdtUpdateRequest<Increment> {
-        self.add(1)
-    }
-
-    /// Subtracts 1.
-    pub fn decr(&self) -> CrdtUpdateRequest<Increment> {
-        self.add(-1)
-    }
-
-    /// The operation on the counter's key that applies this one to the counter.
-    fn within(&self, operation: Operation) -> Operation {
-        // If a field is invalid, the request has been refused already.
-        within(self.0.fields().unwrap_or_default(), operation)
-    }
-
-    /// The counter's number in the value of its key.
-    fn number(&self, value: Value) -> Result<i64, Error> {
-        self.number_of(self.0.select(self.0.valid_fields()?, Some(value))?)
-    }
-
-    /// The counter's value. It is 0 if nothing was counted. Dropping the future leaves nothing
-    /// behind.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any read. [`Error::Decode`] if the bucket has another kind, or if the
-    /// value exceeds 64 bits. [`Bucket::get_crdt`](crate::Bucket::get_crdt) returns any value.
-    pub async fn get(&self) -> Result<i64, Error> {
-        self.number_of(self.0.read().await?)
-    }
-
-    fn number_of(&self, value: Option<Value>) -> Result<i64, Error> {
-        match value {
-            Some(Value::Counter(total)) => {
-                let small = i64::try_from(total);
-                small.map_err(|_| self.0.unreadable(format!("{total} exceeds 64 bits")))
-            }
-            None => Ok(0),
-            Some(other) => Err(self.0.not_a("counter", &other)),
+    /// Adds `by`, which may be negative. Resolves to the new value.
+    #[doc(alias("incr_by", "decr_by"))]
+    pub fn add(&self, by: i64) -> IncrementRequest {
+        IncrementRequest {
+            builder: self.0.change(Operation::Increment(by)).builder,
+            counter: self.clone(),
+            by,
         }
     }
 
-    /// Resets the counter: removes the additions that a read quorum sees.
+    /// Adds 1. Resolves to the new value.
+    #[doc(alias = "increment")]
+    pub fn incr(&self) -> IncrementRequest {
+        self.add(1)
+    }
+
+    /// Subtracts 1. Resolves to the new value.
+    #[doc(alias = "decrement")]
+    pub fn decr(&self) -> IncrementRequest {
+        self.add(-1)
+    }
+
+    /// Reads the value, which is 0 if the counter does not exist.
+    ///
+    /// Fails with [`Error::Decode`](crate::Error::Decode) if concurrent increments have overflowed
+    /// an `i64`. [`Bucket::get_crdt`](crate::Bucket::get_crdt) returns such a value as a string.
+    pub fn get(&self) -> GetRequest<i64> {
+        self.0.get(BucketKind::Counter, decode_counter)
+    }
+
+    /// Resets the counter by removing the increments that a read quorum returns. Concurrent
+    /// increments survive.
+    #[doc(alias = "reset")]
     pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
 
-/// The answer to an addition is the new number of the counter, an `i64`. It may lack what others
-/// have just added through other nodes.
+fn decode_counter(value: Option<Value>) -> Result<i64, String> {
+    match value {
+        Some(Value::Counter(total)) => {
+            i64::try_from(total).map_err(|_| format!("{total} exceeds 64 bits"))
+        }
+        Some(other) => Err(type_mismatch("counter", &other)),
+        None => Ok(0),
+    }
+}
+
+/// An increment of a [`Counter`]. Await it to get the new value as an `i64`.
 ///
-/// In a linearizable bucket, it is the number right after this addition. If the answer is lost,
-/// the request therefore fails with an unknown outcome. A clone with
-/// [`retry`](CrdtUpdateRequest::retry) counts once, but may return a later number.
+/// The value may lack concurrent increments through other nodes, so it is not a unique sequence
+/// number unless the bucket is linearizable.
+///
+/// # Retries
+///
+/// Each request has an operation id, which its clones share. After an unknown outcome, the client
+/// retries the increment until the timeout, unless it has a [`ttl`](Self::ttl), and it counts once.
+/// If the outcome remains unknown, send a clone with [`retry`](Self::retry). A new request could
+/// count twice.
+///
+/// In a linearizable bucket, a lost response always yields an unknown outcome, because a retry may
+/// return a later value.
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
-pub struct Increment {
+pub struct IncrementRequest {
+    pub(crate) builder: RequestBuilder<Write>,
     counter: Counter,
     by: i64,
 }
 
-impl CrdtUpdateRequest<CrdtUpdate> {
-    /// The same request, which returns the new number of this counter.
-    fn counting(mut self, counter: Counter, by: i64) -> CrdtUpdateRequest<Increment> {
-        self.0.request.options.return_body = true;
-        self.0.forbid(CONTEXT, "an addition removes nothing");
-        CrdtUpdateRequest(self.0, Increment { counter, by })
-    }
-}
-
-impl CrdtUpdateRequest<Increment> {
-    /// Adds only if the result is at least `min`. For example, `decr().min(0)` reserves an item
-    /// that is in stock.
+impl IncrementRequest {
+    /// Applies the increment only if the result is at least `min`. For example, `decr().min(0)`
+    /// reserves an item that is in stock.
     ///
-    /// Otherwise, nothing is counted, and the error is
-    /// [`Refusal::ConditionFailed`](crate::Refusal::ConditionFailed). If all clients subtract with
-    /// a minimum, the counter stays at `min` or more while the cluster is healthy.
+    /// This is a [conditional write](crate#conditional-writes): if the bound would be violated,
+    /// nothing changes and [`Error::is_condition_failed`](crate::Error::is_condition_failed) is
+    /// true. A request accepts either `min` or `max`.
     pub fn min(self, min: i64) -> Self {
         self.bound(Bound::Min(min))
     }
 
-    /// Adds only if the result is at most `max`, in the same way as
-    /// [`min`](CrdtUpdateRequest::min). An
-    /// addition has one bound, and is refused if it has two.
+    /// Applies the increment only if the result is at most `max`. See [`min`](Self::min).
     ///
-    /// This allows an address 5 requests a minute:
+    /// This rate limiter allows five requests per minute:
     ///
     /// ```no_run
     /// # async fn example(requests: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
-    /// use quorate_client::Refusal;
     /// use std::time::Duration;
     ///
-    /// let count = requests.counter("192.0.2.7").incr().max(5);
-    /// match count.ttl_if_new(Duration::from_secs(60)).await {
+    /// let increment = requests.counter("192.0.2.7").incr().max(5);
+    /// match increment.ttl_if_new(Duration::from_secs(60)).await {
     ///     Ok(count) => println!("request {count} of 5"),
-    ///     Err(error) if error.refusal() == Some(Refusal::ConditionFailed) => {
-    ///         println!("too many requests");
-    ///     }
+    ///     Err(error) if error.is_condition_failed() => println!("too many requests"),
     ///     Err(error) => return Err(error),
     /// }
     /// # Ok(())
@@ -133,35 +123,37 @@ impl CrdtUpdateRequest<Increment> {
         self.bound(Bound::Max(max))
     }
 
+    write_options!();
+    condition_options!();
+    ttl_options!();
+    idempotency_options!();
+
     fn bound(mut self, bound: Bound) -> Self {
-        self.0.give("a bound");
-        let by = self.1.by;
-        let operation = Operation::BoundedIncrement { by, bound };
-        let operation = self.1.counter.within(operation);
-        self.change().operations = vec![operation.encode()];
+        self.builder.mark_set("bound (min or max)");
+        // An invalid field has already invalidated the request.
+        let fields = self.counter.0.fields().unwrap_or_default();
+        let operation = within(fields, Operation::BoundedIncrement { by: self.by, bound });
+        self.builder.change().operations = vec![operation.encode()];
         self
     }
 
     async fn run(self) -> ExplainOutput<i64> {
-        let counter = self.1.counter.clone();
-        let ExplainOutput {
-            result,
-            explanation,
-            token,
-        } = self.send().await;
-        let result = match result {
-            Ok(Some(shown)) => counter.number(shown.value),
-            // Another client has deleted it.
-            Ok(None) => counter.get().await.map_err(without_value),
-            Err(error) => Err(error),
-        };
-        ExplainOutput {
-            result,
-            explanation,
-            token,
+        let (builder, counter) = (self.builder, self.counter);
+        let (options, deadline) = (builder.request.options, deadline(builder.timeout));
+        let output = CrdtUpdateRequest { builder }.return_body().run().await;
+        if matches!(output.result, Ok(None)) {
+            // Another client has deleted the counter.
+            let read = counter.get().options(read_back_options(options));
+            let total = read.timeout(remaining(deadline)).await;
+            return output.and_then(|_| total.map_err(read_back_error));
         }
+        output.and_then(|crdt| {
+            counter
+                .0
+                .decode(crdt, decode_counter)
+                .map_err(read_back_error)
+        })
     }
 }
 
-awaited!(CrdtUpdateRequest<Increment> => i64);
-fenced!(CrdtUpdateRequest<Increment> => i64);
+impl_write_request!(IncrementRequest => i64);

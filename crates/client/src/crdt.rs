@@ -1,109 +1,85 @@
-//! Changes of counters, sets and maps.
+//! Updates of counters, sets and maps.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, Change, KeyAnswer, Options, Write};
 
 use crate::bucket::Bucket;
+use crate::client::{deadline, remaining};
 use crate::entry::{CrdtValue, Entry};
 use crate::error::Error;
 use crate::explain::ExplainOutput;
-use crate::fencing::fenced;
-use crate::requests::{RequestBuilder, TTL, awaited};
-use crate::writes::{conditions, ttl, write_options};
+use crate::fencing::impl_write_request;
+use crate::options::{
+    condition_options, context_option, idempotency_options, ttl_options, write_options,
+};
+use crate::requests::RequestBuilder;
 
-/// An operation on a counter, set or map under construction: await it to send it.
+/// An update of a set or map, or the deletion of a CRDT. Await it to send it.
 ///
-/// Sends one request at a time. After an unknown outcome, the client resends an operation that only
-/// adds to counters and has no [`ttl`](Self::ttl). It counts once. If the future is dropped before
-/// it is ready, the operation may happen or not.
-///
-/// `R` says what the answer is: [`Increment`](crate::Increment) for an addition to a counter,
-/// and else
-/// [`CrdtUpdate`].
-#[must_use = "a request is sent when it is awaited"]
+/// It resolves to `None` unless you request the new value with [`return_body`](Self::return_body).
+/// After an unknown outcome, the client retries only updates that consist of increments and have no
+/// [`ttl`](Self::ttl).
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
-pub struct CrdtUpdateRequest<R = CrdtUpdate>(pub(crate) RequestBuilder<Write>, pub(crate) R);
+pub struct CrdtUpdateRequest {
+    pub(crate) builder: RequestBuilder<Write>,
+}
 
-/// The answer to an operation is `Option<CrdtValue>`: the new value, if the request asks for
-/// it with
-/// [`return_body`](CrdtUpdateRequest::return_body), and if there is one.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct CrdtUpdate;
-
-impl<R> CrdtUpdateRequest<R> {
-    write_options!();
-    conditions!();
-    ttl!();
-
-    /// Records that the operation is invalid.
-    pub(crate) fn refuse(mut self, reason: String) -> Self {
-        self.0.refuse(reason);
-        self
-    }
-
-    /// Replaces the generated id by which a counter recognises the operation. If it may have been
-    /// sent before under this id, also call [`retry`](CrdtUpdateRequest::retry). An
-    /// operation without
-    /// an increment refuses both.
-    pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
-        self.0.give("op_id");
-        self.change().op_id = Some(op_id.into());
-        self
-    }
-
-    /// Says that the operation may have been carried out before. After an unknown outcome, send a
-    /// clone of the same request with this flag, and the operation counts once.
-    pub fn retry(mut self) -> Self {
-        self.0.give("retry");
-        self.change().again = true;
-        self
-    }
-
-    /// Returns the value after the operation. Otherwise the answer has no value.
+impl CrdtUpdateRequest {
+    /// Returns the whole value of the key after the update, or `None` if it is now empty.
     pub fn return_body(mut self) -> Self {
-        self.0.give("return_body");
-        self.0.request.options.return_body = true;
+        self.builder.mark_set("return_body");
+        self.builder.request.options.return_body = true;
         self
     }
 
-    pub(crate) fn change(&mut self) -> &mut Change {
-        match &mut self.0.key().action {
-            Action::Change(change) => change,
-            other => unreachable!("a change is {other:?}"),
-        }
+    write_options!();
+    context_option!();
+    condition_options!();
+    ttl_options!();
+    idempotency_options!();
+
+    pub(crate) fn invalid(mut self, reason: String) -> Self {
+        self.builder.invalidate(reason);
+        self
     }
 
-    pub(crate) async fn send(mut self) -> ExplainOutput<Option<CrdtValue>> {
-        let key = self.0.key().key.clone();
-        let bucket = self.0.key().bucket.clone();
-        let bucket = self.0.client.bucket(bucket);
-        let (options, timeout) = (self.0.request.options, self.0.timeout);
-        let explained = self.0.send_write().await;
-        if options.return_body && matches!(explained.result, Ok(KeyAnswer::Written { .. })) {
-            // The coordinator could not show its copy, for example because it is recovering.
-            let shown = bucket
-                .get_crdt(key)
-                .options(Options {
-                    r: options.r.or(options.w),
-                    ..Options::default()
-                })
-                .timeout(timeout)
-                .await;
-            return explained.and_then(|_| shown.map_err(without_value));
+    pub(crate) async fn run(self) -> ExplainOutput<Option<CrdtValue>> {
+        let write = &self.builder.request;
+        let (key, options) = (write.keys[0].key.clone(), write.options);
+        let bucket = self.builder.client.bucket(&write.keys[0].bucket);
+        let deadline = deadline(self.builder.timeout);
+        let output = self.builder.send_write().await;
+        if options.return_body && matches!(output.result, Ok(KeyAnswer::Written { .. })) {
+            // The coordinator could not return its copy, for example because it is recovering.
+            let read = bucket.get_crdt(key).options(read_back_options(options));
+            let value = read.timeout(remaining(deadline)).await;
+            return output.and_then(|_| value.map_err(read_back_error));
         }
-        explained.and_then(|answer| match answer {
-            KeyAnswer::Found(content) => CrdtValue::try_from(Entry::new(key, content)?).map(Some),
+        output.and_then(|answer| match answer {
+            KeyAnswer::Found(content) => {
+                let value = Entry::new(key, content).and_then(CrdtValue::try_from);
+                value.map(Some).map_err(read_back_error)
+            }
             KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => Ok(None),
         })
     }
 }
 
-/// The error of a successful operation whose new value cannot be read.
-pub(crate) fn without_value(error: Error) -> Error {
+impl_write_request!(CrdtUpdateRequest => Option<CrdtValue>);
+
+/// The options for reading the new value after a write with these options.
+pub(crate) fn read_back_options(write: Options) -> Options {
+    Options {
+        r: write.r.or(write.w),
+        pr: write.pr,
+        sloppy: write.sloppy,
+        ..Options::default()
+    }
+}
+
+/// Wraps a failure to read the new value, so that the applied write does not look safe to repeat.
+pub(crate) fn read_back_error(error: Error) -> Error {
     Error::UnexpectedResponse {
         node: "the node".to_owned(),
         what: format!("without the new value, and it cannot be read: {error}"),
@@ -111,34 +87,23 @@ pub(crate) fn without_value(error: Error) -> Error {
     }
 }
 
-impl CrdtUpdateRequest<CrdtUpdate> {
-    async fn run(self) -> ExplainOutput<Option<CrdtValue>> {
-        self.send().await
-    }
-}
-
-awaited!(CrdtUpdateRequest<CrdtUpdate> => Option<CrdtValue>);
-fenced!(CrdtUpdateRequest<CrdtUpdate> => Option<CrdtValue>);
-
 #[doc(hidden)]
 impl Bucket {
-    /// Applies an operation to a counter, set or map of any kind.
-    ///
-    /// An operation that adds to a counter gets an id, by which the counter recognises a retry.
+    /// Applies an operation to a counter, set or map. Increments get an operation id.
     pub fn change(&self, key: impl Into<String>, operation: &Operation) -> CrdtUpdateRequest {
         let change = Change {
             operations: vec![operation.encode()],
             op_id: operation.counts().then(|| self.client.next_op_id()),
             ..Change::default()
         };
-        let mut draft = self.write(key, Action::Change(change));
+        let mut builder = self.write(key, Action::Change(change));
         if !operation.counts() {
-            draft.forbid("op_id", "only increments have an id");
-            draft.forbid("retry", "only increments have an id");
+            builder.forbid("op_id", "only increments are deduplicated");
+            builder.forbid("retry", "only increments are deduplicated");
         }
         if *operation == Operation::Delete {
-            draft.forbid(TTL, "a delete leaves no value");
+            builder.forbid("ttl", "a delete leaves no value");
         }
-        CrdtUpdateRequest(draft, CrdtUpdate)
+        CrdtUpdateRequest { builder }
     }
 }

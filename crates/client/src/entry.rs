@@ -1,34 +1,39 @@
-//! What a key of any kind holds, and its conversion into the types of a program.
+//! Read results for any bucket kind, and their conversion to application types.
 
-use bytes::Bytes;
+use std::fmt;
+
 use quorate_crdt::Value as TypedValue;
 use quorate_protocol::KeyContent;
 use serde::de::DeserializeOwned;
 
+use crate::context::Context;
+use crate::crdt_serde::from_crdt;
 use crate::error::Error;
 use crate::value::{Object, Sibling, Value};
 
-/// A key, with what it holds. [`Entry::one`] and [`Entry::json`] return a single value.
-/// [`Object`] and [`CrdtValue`] can be made from it with `try_from`, and have everything.
+/// A key and its value in a bucket of any kind, as returned by ranges, watches and
+/// [`Bucket::get_entry`](crate::Bucket::get_entry).
+///
+/// For siblings and expiry times, convert it to an [`Object`] or a [`CrdtValue`] with `try_from`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// The key.
     pub key: String,
-    /// The context of the read. A put or delete with this context replaces exactly what was read.
-    pub context: Bytes,
+    /// The causal context. A write with this context replaces only the versions that were read.
+    pub context: Context,
     pub(crate) content: Content,
 }
 
-/// What a key holds.
+/// The value of an [`Entry`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// One value, or several concurrent ones.
+    /// One or more siblings.
     Values(Vec<Sibling>),
     /// A counter, set or map.
     Crdt {
         /// The value.
         value: TypedValue,
-        /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
+        /// The expiry time in milliseconds since the Unix epoch, if there is one.
         expires_ms: Option<u64>,
     },
 }
@@ -37,74 +42,171 @@ impl Entry {
     pub(crate) fn new(key: String, content: KeyContent) -> Result<Self, Error> {
         let (content, context) = match content {
             KeyContent::Values { siblings, context } => {
-                let siblings = siblings.into_iter().map(Sibling::from);
+                let siblings = siblings
+                    .into_iter()
+                    .map(|stored| Sibling::new(&key, stored));
                 (Content::Values(siblings.collect()), context)
             }
-            KeyContent::Crdt(crdt) => match TypedValue::decode(&crdt.value) {
-                Ok(value) => {
-                    let expires_ms = crdt.expires_ms;
-                    (Content::Crdt { value, expires_ms }, crdt.context)
-                }
-                Err(error) => {
-                    let reason = error.to_string();
-                    return Err(Error::Decode { key, reason });
-                }
-            },
+            KeyContent::Crdt(crdt) => {
+                let value = TypedValue::decode(&crdt.value).map_err(|e| decode_error(&key, e))?;
+                let expires_ms = crdt.expires_ms;
+                (Content::Crdt { value, expires_ms }, crdt.context)
+            }
         };
         Ok(Entry {
             key,
             content,
-            context,
+            context: context.into(),
         })
     }
 
-    /// The value, if there is only one. Equal siblings count as one value.
+    /// Returns the only value. Identical siblings count as one.
     ///
     /// # Errors
     ///
-    /// [`Error::Siblings`] with all values, if they differ. [`Error::Decode`] for a counter,
-    /// set or map.
-    pub fn one(&self) -> Result<Value, Error> {
-        match &self.content {
-            Content::Values(siblings) => {
-                let found = Object::new(&self.key, siblings.clone(), self.context.clone());
-                found.one().cloned()
-            }
-            Content::Crdt { .. } => Err(Error::Decode {
-                key: self.key.clone(),
-                reason: "it is a counter, a set or a map: read it with `json`".to_owned(),
-            }),
+    /// [`Error::Siblings`] if the siblings differ, or [`Error::Decode`] for a counter, set or map.
+    pub fn one(&self) -> Result<&Value, Error> {
+        let Content::Values(siblings) = &self.content else {
+            return Err(decode_error(
+                &self.key,
+                "found a counter, set or map; use `json`",
+            ));
+        };
+        match only_value(siblings) {
+            Some(value) => Ok(value),
+            None => Err(Error::Siblings(self.clone().try_into()?)),
         }
     }
 
-    /// What the key holds, as a type of the program. The type is read as JSON. For a counter, it is
-    /// a number. For a set, it is a list of texts. For a map, it is a type as for
-    /// [`Map::get`](crate::Map::get).
+    /// Returns the only value as a string.
     ///
     /// # Errors
     ///
-    /// As [`Entry::one`]. [`Error::Decode`] if the type cannot hold the content.
+    /// Those of [`one`](Self::one), and [`Error::Decode`] if the value is not UTF-8.
+    pub fn text(&self) -> Result<&str, Error> {
+        self.one()?.text()
+    }
+
+    /// Deserializes the value, like [`Object::json`] or [`CrdtValue::json`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Siblings`] if the siblings differ, or [`Error::Decode`] if the value is not a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         match &self.content {
-            Content::Values(_) => parse(&self.key, &self.one()?),
-            Content::Crdt { value, .. } => crdt_as_json(&self.key, value),
+            Content::Values(_) => self.one()?.json(),
+            Content::Crdt { value, .. } => from_crdt(value).map_err(|e| decode_error(&self.key, e)),
+        }
+    }
+
+    /// Like [`json`](Self::json), but calls `merge` if the siblings differ. Nothing is stored.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if a value is not a `T`.
+    pub fn resolve<T: DeserializeOwned>(
+        &self,
+        merge: impl FnOnce(Vec<T>) -> T,
+    ) -> Result<T, Error> {
+        match self.json() {
+            Err(Error::Siblings(object)) => object.resolve(merge),
+            result => result,
         }
     }
 }
 
 impl Object {
-    /// The value, if there is only one. Equal siblings count as one value.
+    /// Returns the only value. Identical siblings count as one.
     ///
     /// # Errors
     ///
-    /// [`Error::Siblings`] with all values, if they differ.
+    /// [`Error::Siblings`] if the siblings differ.
+    #[doc(alias("value", "bytes"))]
     pub fn one(&self) -> Result<&Value, Error> {
-        match &self.siblings[..] {
-            [first, others @ ..] if others.iter().all(|other| other.value == first.value) => {
-                Ok(&first.value)
-            }
-            _ => Err(Error::Siblings(self.clone())),
+        only_value(&self.siblings).ok_or_else(|| Error::Siblings(self.clone()))
+    }
+
+    /// Returns the only value as a string.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Siblings`] if the siblings differ, or [`Error::Decode`] if the value is not UTF-8.
+    pub fn text(&self) -> Result<&str, Error> {
+        self.one()?.text()
+    }
+
+    /// Deserializes the only value from JSON.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Siblings`] if the siblings differ, or [`Error::Decode`] if the value is not a `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        self.one()?.json()
+    }
+
+    /// Like [`json`](Self::json), but calls `merge` if the siblings differ. Nothing is stored.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if a sibling is not a `T`.
+    pub fn resolve<T: DeserializeOwned>(
+        &self,
+        merge: impl FnOnce(Vec<T>) -> T,
+    ) -> Result<T, Error> {
+        match only_value(&self.siblings) {
+            Some(value) => value.json(),
+            None => self.decode_siblings().map(merge),
         }
+    }
+
+    pub(crate) fn decode_siblings<T: DeserializeOwned>(&self) -> Result<Vec<T>, Error> {
+        self.siblings.iter().map(Sibling::json).collect()
+    }
+}
+
+fn only_value(siblings: &[Sibling]) -> Option<&Value> {
+    let (first, others) = siblings.split_first()?;
+    let are_identical = others.iter().all(|other| other.value == first.value);
+    are_identical.then_some(&first.value)
+}
+
+impl Sibling {
+    /// Returns the value as a string.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if it is not UTF-8.
+    pub fn text(&self) -> Result<&str, Error> {
+        self.value.text()
+    }
+
+    /// Deserializes the value from JSON.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if it is not a `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        self.value.json()
+    }
+}
+
+impl Value {
+    /// Returns the data as a string.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if it is not UTF-8.
+    pub fn text(&self) -> Result<&str, Error> {
+        std::str::from_utf8(&self.data).map_err(|error| decode_error(&self.key, error))
+    }
+
+    /// Deserializes the data from JSON, regardless of its content type.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if it is not a `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        serde_json::from_slice(&self.data).map_err(|error| decode_error(&self.key, error))
     }
 }
 
@@ -113,42 +215,39 @@ impl TryFrom<Entry> for Object {
 
     fn try_from(entry: Entry) -> Result<Self, Error> {
         match entry.content {
-            Content::Values(siblings) => Ok(Object::new(&entry.key, siblings, entry.context)),
-            Content::Crdt { .. } => Err(wrong_kind(entry.key, true)),
+            Content::Values(siblings) => Ok(Object {
+                key: entry.key,
+                siblings,
+                context: entry.context,
+            }),
+            Content::Crdt { .. } => Err(decode_error(&entry.key, FOUND_CRDT)),
         }
     }
 }
 
-/// The result of reading a counter, set or map.
+/// A counter, set or map with its causal context, as returned by
+/// [`Bucket::get_crdt`](crate::Bucket::get_crdt).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CrdtValue {
-    key: String,
+    /// The key.
+    pub key: String,
     pub(crate) value: TypedValue,
-    /// The context of the read. An operation with this context removes only what was read.
-    pub context: Bytes,
-    /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
+    /// The causal context. A removal with this context affects only what was read.
+    pub context: Context,
+    /// The expiry time in milliseconds since the Unix epoch, if there is one.
     pub expires_ms: Option<u64>,
 }
 
 impl CrdtValue {
-    /// The value as a type of the program. The type is read as JSON. For a counter, it is a number.
-    /// For a set, it is a list of texts. For a map, it is a type as for
-    /// [`Map::get`](crate::Map::get).
+    /// Deserializes the value: a counter as an integer, a set as a sequence of strings, and a map
+    /// as described for [`Map::get`](crate::Map::get).
     ///
     /// # Errors
     ///
-    /// [`Error::Decode`] if the type cannot hold the value.
+    /// [`Error::Decode`] if the value is not a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        crdt_as_json(&self.key, &self.value)
+        from_crdt(&self.value).map_err(|error| decode_error(&self.key, error))
     }
-}
-
-/// Converts a counter, set or map into a type of the program.
-fn crdt_as_json<T: DeserializeOwned>(key: &str, value: &TypedValue) -> Result<T, Error> {
-    serde_json::from_value(value.to_json()).map_err(|error| Error::Decode {
-        key: key.to_owned(),
-        reason: error.to_string(),
-    })
 }
 
 impl TryFrom<Entry> for CrdtValue {
@@ -162,29 +261,21 @@ impl TryFrom<Entry> for CrdtValue {
                 context: entry.context,
                 expires_ms,
             }),
-            Content::Values(_) => Err(wrong_kind(entry.key, false)),
+            Content::Values(_) => Err(decode_error(&entry.key, FOUND_OBJECT)),
         }
     }
 }
 
-/// The error for a read with the method for another kind of value.
-pub(crate) fn wrong_kind(key: String, is_crdt: bool) -> Error {
-    let reason = if is_crdt {
-        "it is a counter, a set or a map: read it with `get_crdt`, or with `get` of the handles \
-         `counter`, `set` and `map`"
-    } else {
-        "it is not a counter, set or map: read it with `get`"
-    };
-    let reason = reason.to_owned();
-    Error::Decode { key, reason }
-}
+/// The reasons for a read that does not match the bucket kind.
+pub(crate) const FOUND_CRDT: &str = "found a counter, set or map; read it with `get_crdt`, or \
+                                     through a `counter`, `set` or `map` handle";
+pub(crate) const FOUND_OBJECT: &str = "not a counter, set or map; read it with `get`";
 
-/// Converts a JSON value into a type of the program.
-pub(crate) fn parse<T: DeserializeOwned>(key: &str, value: &Value) -> Result<T, Error> {
-    serde_json::from_slice(&value.data).map_err(|error| Error::Decode {
+pub(crate) fn decode_error(key: &str, reason: impl fmt::Display) -> Error {
+    Error::Decode {
         key: key.to_owned(),
-        reason: error.to_string(),
-    })
+        reason: reason.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -192,12 +283,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_siblings_count_as_one_value() {
-        assert_eq!(Object::of("k", &["a", "a"]).one().unwrap().data, "a");
-        let error = Object::of("k", &["a", "b"]).one().unwrap_err();
-        assert!(
-            matches!(&error, Error::Siblings(found) if found.siblings.len() == 2),
-            "{error}"
-        );
+    fn identical_siblings_count_as_one_value() {
+        let sum = |siblings: Vec<u32>| siblings.iter().sum();
+        let identical = Object::of("k", &["1", "1"]);
+        assert_eq!(identical.text().unwrap(), "1");
+        assert_eq!(identical.resolve(sum).unwrap(), 1);
+        let conflicting = Object::of("k", &["1", "2"]);
+        assert!(matches!(conflicting.json::<u32>(), Err(Error::Siblings(_))));
+        assert_eq!(conflicting.resolve(sum).unwrap(), 3);
+    }
+
+    #[test]
+    fn the_decode_error_of_a_sibling_names_its_key() {
+        let result = Object::of("k", &["a"]).siblings[0].json::<u32>();
+        assert!(matches!(result, Err(Error::Decode { key, .. }) if key == "k"));
     }
 }

@@ -134,14 +134,14 @@ pub enum Error {
     /// A key has several values, and the program expects one. The error holds all of them, and the
     /// context to replace them.
     #[error(
-        "'{}' has {} values, because clients wrote it at the same time: merge them with `resolve` \
-         or `update_json`",
-        .0.key(),
+        "unresolved siblings: key '{}' has {} concurrent values; merge them with `resolve` or \
+         `update_json`",
+        .0.key,
         .0.siblings.len()
     )]
     Siblings(Object),
     /// A value does not have the type that the program expects; nothing was changed.
-    #[error("the value of '{key}' does not have the expected type: {reason}")]
+    #[error("cannot decode the value of '{key}': {reason}")]
     #[non_exhaustive]
     Decode {
         /// The key.
@@ -207,6 +207,12 @@ impl Error {
             revocation: tried.iter().find_map(|why| why.revocation.clone()),
             tried: tried.into_iter().map(|why| why.reason).collect(),
         }
+    }
+
+    /// Returns whether a write was rejected because its condition or counter bound did not hold.
+    #[must_use]
+    pub fn is_condition_failed(&self) -> bool {
+        self.refusal() == Some(Refusal::ConditionFailed)
     }
 
     /// Whether the outcome is unknown. If `false`, the request was not applied and never will be.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, Refusal, Request, TIMEOUT_DEFAULT, Trace};
+use quorate_protocol::{Answer, Header, Refusal, Request, Trace};
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, field};
@@ -35,7 +35,7 @@ const REFRESHES_MAX: u32 = 3;
 const SESSION_PAUSE: Duration = Duration::from_millis(10);
 
 impl Client {
-    /// Sends any request. The default `timeout` is 5 seconds. Returns at most half a second after
+    /// Sends any request. `None` is the client's timeout. Returns at most half a second after
     /// the timeout. This drops the explanation and the fencing token of the request.
     ///
     /// # Errors
@@ -43,6 +43,7 @@ impl Client {
     /// Refusals and missed quorums are errors here; see [`Error`].
     #[doc(hidden)]
     pub async fn call(&self, request: Request, timeout: Option<Duration>) -> Result<Answer, Error> {
+        let timeout = timeout.unwrap_or(self.timeout);
         self.call_explained(request, timeout).await.result
     }
 
@@ -51,7 +52,7 @@ impl Client {
     pub(crate) async fn call_explained(
         &self,
         request: Request,
-        timeout: Option<Duration>,
+        timeout: Duration,
     ) -> ExplainOutput<Answer> {
         let name = request.name();
         let span = tracing::debug_span!("quorate request", request = name, trace_id = field::Empty);
@@ -90,7 +91,7 @@ impl Client {
         &self,
         session: &Session,
         request: Request,
-        timeout: Option<Duration>,
+        timeout: Duration,
         trace: Option<Trace>,
     ) -> ExplainOutput<Answer> {
         let Some((bucket, key)) = request.target() else {
@@ -106,7 +107,7 @@ impl Client {
                 session: Some(sent.clone()),
                 ..self.header(trace)
             };
-            let mut explained = self.execute(request.clone(), Some(left), header).await;
+            let mut explained = self.execute(request.clone(), left, header).await;
             explained.result = match explained.result {
                 Ok(Answer::InSession(answer)) => match answer.open() {
                     Ok((answer, seen)) => {
@@ -156,11 +157,10 @@ impl Client {
     pub(crate) async fn execute(
         &self,
         request: Request,
-        timeout: Option<Duration>,
+        timeout: Duration,
         header: Header,
     ) -> ExplainOutput<Answer> {
         let deadline = deadline(timeout);
-        let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT);
         let mut refreshed = 0;
         let mut failover = Failover::default();
         loop {

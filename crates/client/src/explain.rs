@@ -6,15 +6,16 @@ use serde::Serialize;
 
 use crate::error::Error;
 
-/// The result of a request, and an explanation of how it came about.
+/// The result of a request with its execution trace, requested by
+/// [`explain`](crate::GetRequest::explain).
+#[must_use = "the result may be an error"]
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct ExplainOutput<T> {
-    /// The result that the same request has without an explanation.
+    /// The regular result of the request.
     pub result: Result<T, Error>,
-    /// How the nodes handled the request. Failed requests have an explanation, too. `None` if no
-    /// node looked at the request, for example because no node could be reached or because the
-    /// bucket's name was refused.
+    /// The execution trace, which failed requests also have. `None` if no node coordinated the
+    /// request, for example because none was reachable.
     pub explanation: Option<Explanation>,
     /// The fencing token, if the request was a write to a linearizable bucket.
     pub(crate) token: Option<u64>,
@@ -43,29 +44,37 @@ impl<T> ExplainOutput<T> {
     }
 }
 
-/// How the nodes handled a request: which replicas were asked for what, what each answered and
-/// when, and why siblings remain.
+impl ExplainOutput<()> {
+    /// Takes over the explanation and token of one step of an operation, and returns its result.
+    pub(crate) fn record<T>(&mut self, step: ExplainOutput<T>) -> Result<T, Error> {
+        (self.explanation, self.token) = (step.explanation, step.token);
+        step.result
+    }
+}
+
+/// An execution trace: which replicas were contacted, their responses and latencies, and why
+/// siblings remain.
 ///
-/// It is printed and serialized as the JSON document that nodes return over HTTP for
-/// `explain=true`. Later versions may add members.
+/// `Display` and `Serialize` produce the JSON document that the HTTP API returns for
+/// `explain=true`. Later versions may add fields.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Explanation(pub(crate) quorate_protocol::Explanation);
 
 impl Explanation {
-    /// The name of the node that handled the request.
+    /// Returns the name of the coordinator node.
     #[must_use]
     pub fn coordinator(&self) -> &str {
         &self.0.coordinator
     }
 
-    /// The name of the bucket's replica set.
+    /// Returns the name of the bucket's replica set.
     #[must_use]
     pub fn replica_set(&self) -> &str {
         &self.0.replica_set
     }
 
-    /// The home region of that set, which has its write owners. `None` if the set has only one
+    /// Returns the home region, which hosts the write owners. `None` if the bucket has only one
     /// region.
     #[must_use]
     pub fn home(&self) -> Option<&str> {
@@ -79,7 +88,7 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// A request with an explanation, under construction: await it to send it.
-#[must_use = "a request is sent when it is awaited"]
+/// A request that resolves to an [`ExplainOutput`].
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
 pub struct ExplainRequest<R>(pub(crate) R);

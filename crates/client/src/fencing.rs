@@ -2,11 +2,14 @@
 
 use crate::explain::ExplainOutput;
 
-/// The result of a write, with its fencing token. The method `fenced` of each write returns it.
+/// The result of a write with its fencing token, requested by
+/// [`fenced`](crate::PutRequest::fenced).
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-/// let leaders = client.bucket("leaders");
+/// use quorate_client::Consistency;
+///
+/// let leaders = client.ensure_bucket("leaders").consistency(Consistency::Linearizable).await?;
 /// let elected = leaders.put("billing", "ada").if_absent().fenced().await?;
 /// println!("ada leads with the token {:?}", elected.fencing_token());
 /// # Ok(())
@@ -14,15 +17,15 @@ use crate::explain::ExplainOutput;
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FencedOutput<T> {
-    /// The result that the same write has without `fenced`.
+    /// The regular result of the write.
     pub value: T,
     token: Option<u64>,
 }
 
 impl<T> FencedOutput<T> {
-    /// The fencing token. It is greater than that of each earlier write to the same key, also
-    /// across deletes. `None` unless the bucket is
-    /// [linearizable](crate::Consistency::Linearizable).
+    /// Returns the fencing token, which increases with every write to the key, even across deletes.
+    /// It is `None` if the bucket is not [linearizable](crate::Consistency::Linearizable), or if
+    /// nothing was written.
     #[must_use]
     pub fn fencing_token(&self) -> Option<u64> {
         self.token
@@ -37,44 +40,45 @@ impl<T> ExplainOutput<T> {
     }
 }
 
-/// A write that also returns its fencing token, under construction: await it to send it.
-#[must_use = "a request is sent when it is awaited"]
+/// A write that resolves to a [`FencedOutput`].
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
 pub struct FencedRequest<R>(pub(crate) R);
 
-/// Lets a write return its fencing token. The write has the methods `run` and `explain`.
-macro_rules! fenced {
-    ($name:ty => $result:ty) => {
-        impl $name {
-            /// Also returns the [fencing token](crate::FencedOutput::fencing_token) of the
-            /// write. Call
+/// Like `impl_request`, and also implements `fenced`.
+macro_rules! impl_write_request {
+    ([$($generics:tt)*] $life:lifetime, $name:ty => $output:ty) => {
+        crate::requests::impl_request!([$($generics)*] $life, $name => $output);
+
+        impl<$($generics)*> $name {
+            /// Also returns the write's [fencing token](crate::FencedOutput::fencing_token). Call
             /// this after all options.
             pub fn fenced(self) -> crate::fencing::FencedRequest<Self> {
                 crate::fencing::FencedRequest(self)
             }
         }
 
-        impl crate::fencing::FencedRequest<$name> {
-            /// Also returns an explanation of how the request was carried out.
+        impl<$($generics)*> crate::fencing::FencedRequest<$name> {
+            /// Also returns an execution trace, even if the request fails.
             pub fn explain(self) -> crate::explain::ExplainRequest<Self> {
                 crate::explain::ExplainRequest(self.0.explain().0.fenced())
             }
         }
 
-        impl std::future::IntoFuture for crate::fencing::FencedRequest<$name> {
-            type Output = Result<crate::fencing::FencedOutput<$result>, crate::error::Error>;
-            type IntoFuture = crate::requests::Pending<'static, Self::Output>;
+        impl<$($generics)*> IntoFuture for crate::fencing::FencedRequest<$name> {
+            type Output = Result<crate::fencing::FencedOutput<$output>, crate::error::Error>;
+            type IntoFuture = crate::requests::BoxFuture<$life, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
                 Box::pin(async move { self.0.run().await.fenced().result })
             }
         }
 
-        impl std::future::IntoFuture
+        impl<$($generics)*> IntoFuture
             for crate::explain::ExplainRequest<crate::fencing::FencedRequest<$name>>
         {
-            type Output = crate::explain::ExplainOutput<crate::fencing::FencedOutput<$result>>;
-            type IntoFuture = crate::requests::Pending<'static, Self::Output>;
+            type Output = crate::explain::ExplainOutput<crate::fencing::FencedOutput<$output>>;
+            type IntoFuture = crate::requests::BoxFuture<$life, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
                 let write = self.0.0;
@@ -82,6 +86,9 @@ macro_rules! fenced {
             }
         }
     };
+    ($name:ty => $output:ty) => {
+        crate::fencing::impl_write_request!([] 'static, $name => $output);
+    };
 }
 
-pub(crate) use fenced;
+pub(crate) use impl_write_request;

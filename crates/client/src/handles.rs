@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_crdt::json::Request;
 use quorate_crdt::{FieldError, Kind as FieldKind, Operation, Value};
+use quorate_protocol::BucketKind;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -11,27 +12,34 @@ use serde_json::json;
 use crate::bucket::Bucket;
 use crate::counter::Counter;
 use crate::crdt::CrdtUpdateRequest;
-use crate::error::Error;
-use crate::value_path::ValuePath;
+use crate::crdt_serde::from_crdt;
+use crate::reads::GetRequest;
+use crate::value_path::{ValuePath, type_mismatch};
 
 impl Bucket {
-    /// A handle for a key in a bucket of kind [`Counter`](crate::Kind::Counter).
+    /// Returns a handle to the counter at `key`. The bucket must have been
+    /// [created](crate::Client::ensure_bucket) with [`Kind::Counter`](crate::Kind::Counter).
     pub fn counter(&self, key: impl Into<String>) -> Counter {
         Counter(ValuePath::new(self, key))
     }
 
-    /// A handle for a key in a bucket of kind [`Set`](crate::Kind::Set).
+    /// Returns a handle to the set at `key`. The bucket must have been
+    /// [created](crate::Client::ensure_bucket) with [`Kind::Set`](crate::Kind::Set).
     pub fn set(&self, key: impl Into<String>) -> Set {
         Set(ValuePath::new(self, key))
     }
 
-    /// A handle for a key in a bucket of kind [`Map`](crate::Kind::Map).
+    /// Returns a handle to the map at `key`. The bucket must have been
+    /// [created](crate::Client::ensure_bucket) with [`Kind::Map`](crate::Kind::Map).
     pub fn map(&self, key: impl Into<String>) -> Map {
         Map(ValuePath::new(self, key))
     }
 }
 
-/// A set of strings. If several clients change it at the same time, all changes take effect.
+/// A handle to an add-wins set of strings (observed-remove set).
+///
+/// Created by [`Bucket::set`] or [`Map::set`]. See the [example](crate#a-shopping-cart).
+#[must_use = "a handle sends no request by itself"]
 #[derive(Clone, Debug)]
 pub struct Set(ValuePath);
 
@@ -41,7 +49,7 @@ impl Set {
         self.add_all([element])
     }
 
-    /// Adds several elements in one change.
+    /// Adds several elements atomically.
     pub fn add_all(
         &self,
         elements: impl IntoIterator<Item = impl Into<String>>,
@@ -52,12 +60,12 @@ impl Set {
         })
     }
 
-    /// Removes an element. If another client adds it at the same time, it stays.
+    /// Removes an element. A concurrent add of the same element wins.
     pub fn remove(&self, element: impl Into<String>) -> CrdtUpdateRequest {
         self.remove_all([element])
     }
 
-    /// Removes several elements in one change.
+    /// Removes several elements atomically.
     pub fn remove_all(
         &self,
         elements: impl IntoIterator<Item = impl Into<String>>,
@@ -68,33 +76,31 @@ impl Set {
         })
     }
 
-    /// The elements of the set. Dropping the future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any read. [`Error::Decode`] if the bucket has another kind.
-    pub async fn get(&self) -> Result<BTreeSet<String>, Error> {
-        match self.0.read().await? {
+    /// Reads the elements. A set that does not exist is empty.
+    pub fn get(&self) -> GetRequest<BTreeSet<String>> {
+        self.0.get(BucketKind::Set, |value| match value {
             Some(Value::Set(elements)) => Ok(elements),
+            Some(other) => Err(type_mismatch("set", &other)),
             None => Ok(BTreeSet::new()),
-            Some(other) => Err(self.0.not_a("set", &other)),
-        }
+        })
     }
 
-    /// Removes the elements that a read quorum sees.
+    /// Clears the set by removing the elements that a read quorum returns. Concurrent adds survive.
     pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
 
-/// A map. Its fields are counters, sets, maps, registers and flags, each with a handle of its own.
-/// Two fields of the same name and different kinds are different fields.
+/// A handle to a map CRDT, whose fields are counters, sets, maps, registers and flags.
+///
+/// A field is identified by its name and type, and is stored with a type suffix: `register("name")`
+/// is `name_register`.
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
 /// use quorate_client::Kind;
 ///
-/// let people = client.bucket("people").kind(Kind::Map).ensure().await?;
+/// let people = client.ensure_bucket("people").kind(Kind::Map).await?;
 /// let ada = people.map("ada");
 /// ada.register("name").set("Ada").await?;
 /// ada.counter("visits").incr().await?;
@@ -102,64 +108,68 @@ impl Set {
 /// ada.map("address").register("city").set("London").await?;
 ///
 /// #[derive(serde::Deserialize)]
-/// struct Person { name_register: String, visits_counter: i64 }
+/// struct Person { name: Option<String>, visits: i64 }
 /// let person: Person = ada.get().await?;
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// Each of these operations is a request. [`Map::update`] changes several fields in one request.
+/// Each of these operations is one request. [`Map::update`] changes several fields atomically.
+#[must_use = "a handle sends no request by itself"]
 #[derive(Clone, Debug)]
 pub struct Map(ValuePath);
 
 impl Map {
-    /// A field with a counter.
+    /// Returns a handle to a counter field. Pass the name without its type suffix.
     pub fn counter(&self, field: impl Into<String>) -> Counter {
         Counter(self.0.field(field, FieldKind::Counter))
     }
 
-    /// A field with a set.
+    /// Returns a handle to a set field. Pass the name without its type suffix.
     pub fn set(&self, field: impl Into<String>) -> Set {
         Set(self.0.field(field, FieldKind::Set))
     }
 
-    /// A field with a map.
+    /// Returns a handle to a map field. Pass the name without its type suffix.
     pub fn map(&self, field: impl Into<String>) -> Map {
         Map(self.0.field(field, FieldKind::Map))
     }
 
-    /// A field with a text.
+    /// Returns a handle to a register field. Pass the name without its type suffix.
     pub fn register(&self, field: impl Into<String>) -> Register {
         Register(self.0.field(field, FieldKind::Register))
     }
 
-    /// A field that is set or not.
+    /// Returns a handle to a flag field. Pass the name without its type suffix.
     pub fn flag(&self, field: impl Into<String>) -> Flag {
         Flag(self.0.field(field, FieldKind::Flag))
     }
 
-    /// All fields, in one request, as a type of the program. For example, a `BTreeMap<String, i64>`
-    /// can hold a map that has only counters.
+    /// Reads the whole map and deserializes it.
     ///
-    /// The type is read as JSON. The name of each member ends with the kind of its field, such as
-    /// `visits_counter`. If the key is absent, the map has no members. [`Bucket::get_crdt`]
-    /// returns the
-    /// fields without conversion. Dropping the future leaves nothing behind.
+    /// - A struct field matches with or without the type suffix: `visits` or `visits_counter`. Use
+    ///   the suffix if two stored fields share a name. `#[serde(flatten)]` is an error.
+    /// - Types without declared fields see the stored names, so the keys of a `BTreeMap<String,
+    ///   i64>` end in `_counter`. This includes `serde_json::Value`, and untagged or internally
+    ///   tagged enums.
+    /// - Cleared flags, empty sets and unused counters are not stored. Use `Option` or
+    ///   `#[serde(default)]` for them.
+    /// - A map that does not exist is empty, or `None` if `T` is an `Option`.
     ///
     /// # Errors
     ///
-    /// The errors of any read. [`Error::Decode`] if the bucket has another kind, or if the type
-    /// cannot hold the fields.
-    pub async fn get<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        let fields = match self.0.read().await? {
-            Some(fields @ Value::Map(_)) => fields.to_json(),
-            None => json!({}),
-            Some(other) => return Err(self.0.not_a("map", &other)),
-        };
-        serde_json::from_value(fields).map_err(|error| self.0.unreadable(error.to_string()))
+    /// [`Error::Decode`](crate::Error::Decode) if the map is not a `T`.
+    pub fn get<T: DeserializeOwned + 'static>(&self) -> GetRequest<T> {
+        self.0.get(BucketKind::Map, |value| {
+            match value.unwrap_or(Value::Map(BTreeMap::new())) {
+                map @ Value::Map(_) => from_crdt(&map).map_err(|error| error.to_string()),
+                other => Err(type_mismatch("map", &other)),
+            }
+        })
     }
 
-    /// Changes several fields at once. `fields` has the change of each, as JSON:
+    /// Updates several fields atomically. `fields` maps each name, with its type suffix, to an
+    /// operation in the JSON format of the HTTP API.
     ///
     /// ```no_run
     /// # use serde_json::json;
@@ -175,12 +185,13 @@ impl Map {
                 let request = Request::from_json(&json!({ "update": fields }));
                 request.map_err(|error| error.to_string())
             });
-        self.changed(operation.map(|request| request.operation))
+        self.try_change(operation.map(|request| request.operation))
     }
 
-    /// Removes a field by its full name, such as `visits_counter`.
+    /// Removes a field by its stored name, such as `visits_counter`. This is equivalent to
+    /// `counter("visits").delete()`.
     pub fn remove(&self, field: &str) -> CrdtUpdateRequest {
-        self.changed(match field.parse() {
+        self.try_change(match field.parse() {
             Ok(field) => Ok(Operation::Update {
                 update: BTreeMap::new(),
                 remove: vec![field],
@@ -189,39 +200,37 @@ impl Map {
         })
     }
 
-    /// Applies an operation, or refuses the request if it is invalid.
-    fn changed(&self, operation: Result<Operation, String>) -> CrdtUpdateRequest {
+    /// Builds an update, which is invalid if `operation` is an error.
+    fn try_change(&self, operation: Result<Operation, String>) -> CrdtUpdateRequest {
         match operation {
             Ok(operation) => self.0.change(operation),
-            Err(reason) => self.0.change(Operation::Delete).refuse(reason),
+            Err(reason) => self.0.change(Operation::Delete).invalid(reason),
         }
     }
 
-    /// Removes the fields that a read quorum sees, with what it sees in them.
+    /// Clears the map by removing everything that a read quorum returns. Concurrent updates
+    /// survive.
     pub fn delete(&self) -> CrdtUpdateRequest {
         self.0.delete()
     }
 }
 
-/// A text in a map. If several clients set it at the same time, the last one wins.
+/// A handle to a last-writer-wins string in a map, created by [`Map::register`].
+#[must_use = "a handle sends no request by itself"]
 #[derive(Clone, Debug)]
 pub struct Register(ValuePath);
 
 impl Register {
-    /// Sets the text.
+    /// Sets the value.
     pub fn set(&self, text: impl Into<String>) -> CrdtUpdateRequest {
         self.0.change(Operation::Assign(text.into()))
     }
 
-    /// The text, if the map has this field. Dropping the future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any read. [`Error::Decode`] if the bucket has another kind.
-    pub async fn get(&self) -> Result<Option<String>, Error> {
-        Ok(match self.0.read().await? {
-            Some(Value::Register(text)) => Some(text),
-            _ => None,
+    /// Reads the value. Resolves to `None` if the field does not exist.
+    pub fn get(&self) -> GetRequest<Option<String>> {
+        self.0.get(BucketKind::Map, |value| match value {
+            Some(Value::Register(text)) => Ok(Some(text)),
+            _ => Ok(None),
         })
     }
 
@@ -231,23 +240,22 @@ impl Register {
     }
 }
 
-/// A flag in a map. If one client sets it while another one clears it, it stays set.
+/// A handle to a boolean in a map, created by [`Map::flag`]. Setting it wins over a concurrent
+/// clear.
+#[must_use = "a handle sends no request by itself"]
 #[derive(Clone, Debug)]
 pub struct Flag(ValuePath);
 
 impl Flag {
-    /// Sets the flag, or clears it.
+    /// Sets or clears the flag.
     pub fn set(&self, is_set: bool) -> CrdtUpdateRequest {
         self.0.change(Operation::Flag(is_set))
     }
 
-    /// Whether the flag is set. Dropping the future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any read. [`Error::Decode`] if the bucket has another kind.
-    pub async fn get(&self) -> Result<bool, Error> {
-        Ok(matches!(self.0.read().await?, Some(Value::Flag)))
+    /// Reads the flag, which is `false` if the field does not exist.
+    pub fn get(&self) -> GetRequest<bool> {
+        self.0
+            .get(BucketKind::Map, |value| Ok(value == Some(Value::Flag)))
     }
 
     /// Removes the field. This is the same as clearing the flag.

@@ -1,165 +1,239 @@
 #![doc = include_str!("../README.md")]
 //!
-//! The folder `examples` has five small programs, which run against the cluster that `quorate dev`
-//! starts. Run one with `cargo run --example cart` in the folder of this crate.
+//! Data lives in [`Bucket`]s, each of one [`Kind`]. A bucket method returns a request builder: set
+//! any [options](#request-options), then `.await` it. Buckets for bytes or JSON need no setup by
+//! default. Create the others with [`Client::ensure_bucket`], which is idempotent.
 //!
-//! | example | what it shows |
+//! # A shopping cart
+//!
+//! Two devices can update a cart at the same time, even on opposite sides of a network partition.
+//! [`Set`], [`Counter`] and [`Map`] are CRDTs, so the cluster merges such updates for you:
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! use quorate_client::Kind;
+//! use std::collections::{BTreeMap, BTreeSet};
+//!
+//! let carts = client.ensure_bucket("carts").kind(Kind::Set).await?;
+//! let cart = carts.set("ada"); // a handle to the set at key "ada"
+//! cart.add_all(["milk", "tea"]).await?;
+//! cart.remove("milk").await?;
+//! let items: BTreeSet<String> = cart.get().await?;
+//!
+//! // With quantities, use a map of counters.
+//! let baskets = client.ensure_bucket("baskets").kind(Kind::Map).await?;
+//! let basket = baskets.map("ada");
+//! basket.counter("tea").add(2).await?;
+//! basket.counter("milk").delete().await?;
+//! let quantities: BTreeMap<String, i64> = basket.get().await?;
+//! println!("{}", quantities["tea_counter"]); // stored field names have a type suffix
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # A counter
+//!
+//! An increment returns the new value. If its response is lost, the client retries it, and it still
+//! [counts once](IncrementRequest#retries).
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! use quorate_client::Kind;
+//!
+//! let views = client.ensure_bucket("views").kind(Kind::Counter).await?;
+//! let total: i64 = views.counter("home").incr().await?;
+//! let possibly_stale: i64 = views.counter("home").get().r(1).await?;
+//!
+//! let stock = client.ensure_bucket("stock").kind(Kind::Counter).await?;
+//! match stock.counter("tea").add(-2).min(0).await {
+//!     Ok(left) => println!("{left} left"),
+//!     Err(error) if error.is_condition_failed() => println!("sold out"),
+//!     Err(error) => return Err(error),
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # A lock
+//!
+//! Locks need a linearizable bucket. The [`Lock`] guard renews its lease in the background. Stop
+//! working if the lease is lost, and pass the fencing token to any resource that the lock protects.
+//!
+//! ```no_run
+//! # async fn send_invoices(fencing_token: u64) {}
+//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! use quorate_client::{Consistency, Error};
+//! use std::time::Duration;
+//!
+//! let locks = client.ensure_bucket("locks").consistency(Consistency::Linearizable).await?;
+//! match locks.lock("invoices").timeout(Duration::from_secs(10)).await {
+//!     Ok(lock) => {
+//!         tokio::select! {
+//!             () = send_invoices(lock.fencing_token()) => {}
+//!             () = lock.lost() => eprintln!("lease lost"),
+//!         }
+//!         lock.release().await?;
+//!     }
+//!     Err(Error::Locked { holder, .. }) => println!("still held by {holder}"),
+//!     Err(error) => return Err(error),
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # JSON values and siblings
+//!
+//! By default, concurrent puts of a key are all kept, as *siblings*, and reading a single value
+//! fails with [`Error::Siblings`]. Supply a merge function: [`Bucket::update_json`] stores the
+//! merged value, and [`GetJsonRequest::resolve`] and [`Range::resolve`] only return it.
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! use std::collections::BTreeSet;
+//!
+//! type Badges = BTreeSet<String>;
+//!
+//! // `siblings` is empty if the key does not exist.
+//! fn merge(siblings: Vec<Badges>) -> Badges {
+//!     siblings.into_iter().flatten().collect()
+//! }
+//!
+//! let badges = client.bucket("badges");
+//! let update = badges.update_json("ada", |siblings| {
+//!     let mut earned = merge(siblings);
+//!     earned.insert("first-order".to_owned());
+//!     earned
+//! });
+//! update.await?;
+//! let earned: Option<Badges> = badges.get_json("ada").resolve(merge).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A union would resurrect concurrently removed items, so use a CRDT if you need removal. CRDT,
+//! [last-writer-wins](Kind::Lww) and [linearizable](Consistency) buckets have no siblings.
+//!
+//! # Conditional writes
+//!
+//! [`if_absent`](PutRequest::if_absent), [`if_unchanged`](PutRequest::if_unchanged),
+//! [`if_match`](PutRequest::if_match) and [counter bounds](IncrementRequest::min) make a write
+//! conditional. If the condition fails, nothing changes and [`Error::is_condition_failed`] is true.
+//!
+//! In a healthy cluster, only one of several competing writes succeeds. During node failures or
+//! network partitions, two can. A [linearizable](Consistency::Linearizable) bucket rules this out,
+//! but is unavailable without a majority of the primaries.
+//!
+//! # Request options
+//!
+//! | requests | options |
 //! |---|---|
-//! | `cart` | A shopping cart that several devices fill: merges siblings |
-//! | `page_views` | Counts page views: every view counts once, even if an answer is lost |
-//! | `sessions` | Web sessions that end after half an hour without a request |
-//! | `presence` | Who is online: keys that expire, and a listing |
-//! | `feature_flags` | Flags in memory, which follow the cluster: a mirror |
+//! | all reads and writes | [`r`](GetRequest::r), [`pr`](GetRequest::pr), [`sloppy`](GetRequest::sloppy), [`timeout`](GetRequest::timeout) |
+//! | all writes | [`w`](PutRequest::w), [`pw`](PutRequest::pw), [`dw`](PutRequest::dw), [`fenced`](PutRequest::fenced) |
+//! | reads by key | [`touch`](GetRequest::touch) |
+//! | writes that store a value | [`ttl`](PutRequest::ttl), [`ttl_if_new`](PutRequest::ttl_if_new) |
+//! | all except scans and `get_all` | [`explain`](GetRequest::explain) |
 //!
-//! # Values and siblings
+//! Quorums default to the bucket's settings. The timeout defaults to 5 seconds, which
+//! [`Client::with_timeout`] changes for all requests.
 //!
-//! Two clients can write the same key at the same time, also while nodes are down. The key then has
-//! two values, which are called *siblings*. A [linearizable](Consistency) bucket has none. In
-//! other buckets, there are three ways to deal with them:
+//! An option is never ignored. If it is set twice or does not apply, such as `r` on a plain put,
+//! the request fails with [`Error::InvalidRequest`] before it is sent.
 //!
-//! - **No siblings.** In buckets of kind [`Counter`](Kind::Counter), [`Set`](Kind::Set) and
-//!   [`Map`](Kind::Map), operations change the values, and all of them take effect. In buckets of
-//!   kind [`Lww`](Kind::Lww), the last writer wins.
-//! - **Merge when you write.** [`Bucket::update_json`] reads all siblings, and stores one value in
-//!   their place.
-//! - **Merge when you read.** [`GetJsonRequest::resolve`] merges the siblings without storing the
-//!   result.
+//! # Scans and watches
 //!
-//! A [`put`](Bucket::put) replaces the values that the key has. To replace only the values that the
-//! program has read, pass on their [`context`](PutRequest::context).
-//!
-//! # Linearizable buckets
-//!
-//! In a bucket with [`Consistency::Linearizable`], a key has no siblings, and a condition has one
-//! winner, also during crashes and network partitions. Requests fail without a majority of the
-//! primaries. Each write has a fencing token: [`PutRequest::fenced`] returns it, and all other
-//! writes have the same method.
-//!
-//! # Expiry
-//!
-//! Every kind of value can have a time to live. [`PutRequest::ttl`] and
-//! [`CrdtUpdateRequest::ttl`] set
-//! it with a write, [`Bucket::expire`] without one, and [`GetRequest::touch`] with a read. If none
-//! of them is used, the property of the [bucket](Bucket::ttl) applies to new values.
-//!
-//! # Watches
-//!
-//! [`Bucket::watch`] and [`Bucket::watch_prefix`] report the present values and then each change.
-//! [`Bucket::mirror`] keeps the keys of a prefix in memory, and answers without a request.
-//!
-//! # Locks
-//!
-//! [`Bucket::lock`] acquires a lock in a linearizable bucket. The [`Lock`] renews its lease, has a
-//! fencing token, and signals when the lease is lost.
+//! [`Bucket::keys`] and [`Bucket::range`] scan a bucket with automatic pagination, and
+//! [`Bucket::watch`] reports changes. All are [`Stream`](futures_core::Stream)s, with inherent
+//! `next` and `try_next` methods. [`Bucket::mirror`] keeps a key prefix cached in memory.
 //!
 //! # Errors
 //!
-//! Every failed request returns an [`Error`]. [`Error::is_retryable`] says whether to try again,
-//! and [`Error::may_have_happened`] whether a write may have taken effect. The table in [`Error`]
-//! lists both for every error.
+//! [`Error::is_retryable`] reports whether a failure is transient. Before retrying a write, check
+//! [`Error::may_have_happened`]: if it is true, the outcome is unknown and a retry may apply the
+//! write twice. [`Error`] lists both properties for every variant.
 //!
-//! An option has its effect, or the request fails with [`Error::InvalidRequest`] before it is sent.
-//! So a request takes each option once, and has one condition, one bound and one time to live.
+//! # Concurrency and cancellation
 //!
-//! # Cancellation and concurrency
+//! Requests implement [`IntoFuture`], and their futures are `Send`. Where a `Future` is required,
+//! as in `tokio::spawn` or `join_all`, call `.into_future()` or use an `async` block.
 //!
-//! A program can send any number of requests at the same time, from any thread. It can also drop
-//! the future of a request, for example by a timeout of its own:
+//! Dropping a future cancels the request. A cancelled read has no effect. A cancelled write,
+//! `touch` or bucket change has an unknown outcome, but a batch remains atomic. A cancelled lock
+//! acquisition may block other clients for one lease.
 //!
-//! | method | requests at once | after the future was dropped |
-//! |---|---|---|
-//! | `get`, `get_json`, `get_crdt`, `get_entry`, and `get` of all handles | 1, and another one if the first node is slow | nothing remains |
-//! | `keys`, `range` | 1 | nothing remains |
-//! | `put`, `put_json`, `delete` | 1 | the write may happen or not |
-//! | `add`, `incr`, `decr`, `remove`, `update`, `set` and `delete` of the handles | 1 | the operation may happen or not |
-//! | `expire`, `persist`, and reads with `touch` | 1 | the expiry may change or not |
-//! | `batch` | 1 | either all writes may happen or none |
-//! | `update_json` | 1 | the last result of the closure may be stored or not |
-//! | `lock` | 1 | the lock may stay taken for one lease |
-//! | `get_all` | 64 | nothing remains |
-//! | `ensure` and `drop` of a bucket | 1 | the change may happen or not |
-//! | `connect`, `from_env` | one for each endpoint | nothing remains |
+//! # Routing and retries
 //!
-//! `update_json` can call its closure several times. The result of the closure must therefore
-//! depend only on its argument.
+//! The client sends each request to a replica of its key, over one multiplexed QUIC connection per
+//! node. It tries the next node if the request could not be sent or was rejected for a transient
+//! reason. Slow or unavailable nodes are tried last, and get one request per second.
 //!
-//! # Slow and failing nodes
+//! **Hedging.** An unusually slow read is also sent to a second node, and the first response wins.
+//! At most 10% of reads are hedged, plus a burst of 32.
 //!
-//! The client asks any node for the layout. From then on it sends every request to a replica of its
-//! key, over one multiplexed QUIC connection per node. It tries the next node if a request could
-//! not be sent, or if a node refused it for a temporary reason. It does not resend a write whose
-//! connection broke after the write was sent, because the write may have happened.
-//!
-//! **Hedging.** If a read takes longer than its node usually needs, the client also sends it to
-//! another node and takes the first answer. It does so for at most 10% of the reads, plus a burst
-//! of 32.
-//!
-//! **Unresponsive nodes.** The client asks a node last if its answer is overdue, or if it says that
-//! it cannot serve any request now. The node still gets one request a second.
-//!
-//! **Retries.** The client resends reads, and increments without a `ttl` (they count once),
-//! after a failure. Where the cluster may need time to recover, it waits first and doubles the
-//! pause each time. It resends at most 20% of the requests, plus a burst of 1,000. Beyond that it
-//! returns the error at once, because retries do not help when so much fails.
+//! **Retries.** Reads, and increments without a `ttl`, are retried with exponential backoff. Other
+//! writes are never resent after an unknown outcome. The retry budget is 20% of requests, plus a
+//! burst of 1,000; beyond it, errors are returned immediately.
 //!
 //! # Regions
 //!
-//! Requests go to the client's local region: [`ClientConfig::region`], or the region with the
-//! shortest round trip. The client moves to the nearest other region only while its own is down:
+//! Requests go to the local region: [`ClientConfig::region`], or the one with the lowest round-trip
+//! time. The client fails over to the nearest other region while one of these holds:
 //!
-//! - None of its nodes accepts a connection.
-//! - None of its nodes has answered a probe for a second.
-//! - Its nodes have refused requests for a second, because they lack replicas, have full disks or
-//!   have clock skew. Overload is no reason.
+//! - No local node accepts a connection.
+//! - No local node has responded to a probe for a second.
+//! - Local nodes have rejected requests for a second because of missing replicas, full disks or
+//!   clock skew. Overload does not trigger a failover.
 //!
-//! Another region may lack the latest writes. [`ClientConfig::region_failover`] forbids the move.
-//! The client logs each move and each return through the crate `tracing`.
+//! Another region may lack recent writes, so [`ClientConfig::region_failover`] can disable this.
+//! Failovers and failbacks are logged through `tracing`.
 //!
-//! The nodes send the conditional writes of a key to one of its replicas, which may be in another
-//! region. This includes [`Bucket::update_json`].
+//! Conditional writes, including [`Bucket::update_json`], are forwarded to the key's write owner,
+//! which may be in another region.
 //!
-//! # Tests
+//! # Examples and testing
 //!
-//! The crate `quorate-testing` starts a cluster inside a test, without sockets or files. Its
-//! `Cluster::client` returns a [`Client`].
+//! The crate's examples are `cart`, `page_views`, `sessions`, `presence` and `feature_flags`. Start
+//! `quorate dev`, and run one with `cargo run --example cart`.
+//!
+//! For tests, `quorate_testing::Cluster::start(3)` starts an in-memory cluster, whose `client`
+//! method returns a [`Client`].
 //!
 //! # Metrics
 //!
-//! The client reports these metrics through the crate [`metrics`](https://docs.rs/metrics). The
-//! program has to install its recorder before it connects.
+//! The client reports through the [`metrics`](https://docs.rs/metrics) crate. Install the recorder
+//! before connecting.
 //!
 //! | name | labels | meaning |
 //! |---|---|---|
 //! | `quorate_client_requests_total` | `request`, `outcome` | Finished requests |
-//! | `quorate_client_request_duration_seconds` | `request` | Their duration |
-//! | `quorate_client_hedges_total` | | Reads that were also sent to another node |
-//! | `quorate_client_hedges_won_total` | | Of these, reads that the other node answered first |
+//! | `quorate_client_request_duration_seconds` | `request` | Request latency |
+//! | `quorate_client_hedges_total` | | Hedged reads |
+//! | `quorate_client_hedges_won_total` | | Hedged reads won by the second node |
 //! | `quorate_client_retries_total` | | Retries |
-//! | `quorate_client_retries_suppressed_total` | | Retries not made, at the limit |
+//! | `quorate_client_retries_suppressed_total` | | Retries denied by the retry budget |
 //! | `quorate_client_region_failovers_total` | | Failovers from a region that was down |
 //! | `quorate_client_region_failbacks_total` | | Failbacks to the client's local region |
-//! | `quorate_client_cross_region_retries_total` | | Refused requests sent to another region |
+//! | `quorate_client_cross_region_retries_total` | | Rejected requests retried in another region |
 //!
-//! The outcome of a request is one of these:
+//! The `outcome` label has these values:
 //!
-//! - `done`: it succeeded.
-//! - `refused`: a node refused it, and nothing was changed.
-//! - `unknown`: it failed, and may have happened.
-//! - `failed`: it failed, and nothing was changed.
-//! - `dropped`: the program dropped the request before it ended.
+//! - `done`: the request succeeded.
+//! - `refused`: a node did not accept it, and it was not applied.
+//! - `unknown`: it failed, but may have been applied.
+//! - `failed`: it failed, and was not applied.
+//! - `dropped`: the caller cancelled it.
 //!
-//! # Later versions
+//! # Compatibility
 //!
-//! A program that uses this crate also compiles with later 0.x versions, and older versions of the
-//! client work with newer clusters. The types here belong to this crate and not to the protocol, so
-//! that either can get new fields and variants without a change of the other.
+//! Code that uses the documented API compiles with later 0.x versions, and older clients work with
+//! newer clusters. The public types are independent of the wire protocol.
 
 // `routing` decides which node gets a request and what follows from an outcome. `regions` decides
 // which region gets it. Both do no I/O. `failover` probes the regions, and follows a move.
 // `link` keeps one connection per node, `retry` sends a request to one node after the other, and
 // `execute` drives them. `client` has their shared state. `reads`, `writes`, `crdt`, `json`,
 // `listing` and `batch` build the requests, for which `bucket`, `counter` and `handles` are the
-// entry points. `internal` has what only Quorate's own programs use.
+// entry points. `options` defines each option once.
+// `internal` has what only Quorate's own programs use.
 
 mod batch;
 mod bucket;
@@ -169,8 +243,10 @@ mod client;
 mod client_metrics;
 mod config;
 mod connect;
+mod context;
 mod counter;
 mod crdt;
+mod crdt_serde;
 mod dial;
 mod entry;
 mod error;
@@ -189,6 +265,7 @@ mod liveness;
 mod local;
 mod lock;
 mod op_id;
+mod options;
 mod quorum;
 mod reads;
 mod refusal;
@@ -197,6 +274,7 @@ mod requests;
 mod retry;
 mod routing;
 mod session;
+mod stream;
 mod ttl;
 mod unsent;
 mod value;
@@ -210,21 +288,22 @@ pub use bucket_properties::{BucketDescription, Consistency, EnsureBucketRequest,
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{ClientConfig, ConfigError, Pem};
-pub use counter::{Counter, Increment};
-pub use crdt::{CrdtUpdate, CrdtUpdateRequest};
+pub use context::{Context, ParseContextError};
+pub use counter::{Counter, IncrementRequest};
+pub use crdt::CrdtUpdateRequest;
 pub use entry::{CrdtValue, Entry};
 pub use error::Error;
 pub use explain::{ExplainOutput, ExplainRequest, Explanation};
 pub use fencing::{FencedOutput, FencedRequest};
 pub use handles::{Flag, Map, Register, Set};
 pub use json::{GetJsonRequest, UpdateJsonRequest, UpdateOutput};
-pub use listing::{Keys, Range};
+pub use listing::Range;
 pub use lock::{Lock, LockRequest};
 pub use quorum::{IntoQuorum, Quorum};
-pub use reads::{GetCrdtRequest, GetRequest};
+pub use reads::{GetAllRequest, GetRequest};
 pub use refusal::Refusal;
 pub use session::{ParseSessionError, Session};
 pub use ttl::Ttl;
-pub use value::{Object, Sibling, Value};
+pub use value::{IntoBytes, Object, Sibling, Value};
 pub use watch::{Mirror, Watch, WatchEvent};
 pub use writes::{DeleteRequest, ExpireRequest, PutRequest};

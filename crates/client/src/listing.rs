@@ -1,282 +1,352 @@
-//! Range scans, with or without values.
+//! Paginated range scans, with or without values.
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{
-    Answer, Backoff, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Options, Request,
-};
+use futures_core::Stream;
+use quorate_protocol::{Answer, Backoff, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Request};
 use serde::de::DeserializeOwned;
 
 use crate::bucket::Bucket;
 use crate::entry::Entry;
 use crate::error::Error;
-use crate::requests::{Pending, RequestBuilder, options, unexpected};
+use crate::options::read_options;
+use crate::requests::{BoxFuture, RequestBuilder, unexpected};
+use crate::stream::{SyncFuture, stream_methods};
 
-/// How often a page is requested while its errors are temporary, and the first pause between two
-/// attempts. The pause doubles each time. The attempts take some seconds together, and by then the
-/// cluster has noticed a lost node.
+/// The retry policy per page. The attempts span a few seconds, which is enough for the cluster to
+/// detect a failed node.
 const ATTEMPTS_MAX: u32 = 7;
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_600);
 
-/// A page logs why it is retried once it has taken this long. The pauses alone are shorter, so this
-/// concerns attempts that time out.
+/// Retries are logged once a page has taken this long. The backoff alone is shorter, so this only
+/// affects attempts that time out.
 const LOG_AFTER: Duration = Duration::from_secs(4);
 
-/// A range of keys, in the order of their bytes: call [`Range::next`] for one after the other, or
-/// await it for all of them.
+impl Bucket {
+    /// Lists keys in byte order. Await the [`Range`] to collect them, or stream it.
+    ///
+    /// ```no_run
+    /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// let first: Vec<String> = users.keys().limit(10).await?;
+    ///
+    /// let mut keys = users.keys().prefix("a");
+    /// while let Some(key) = keys.try_next().await? {
+    ///     println!("{key}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "list")]
+    pub fn keys(&self) -> Range<String> {
+        let mut keys = Range::new(self, Arc::new(|key, _| Ok(key)));
+        keys.builder
+            .forbid("page_bytes", "this scan returns no values");
+        keys
+    }
+
+    /// Scans the keys with this prefix and their values. An empty prefix scans the whole bucket.
+    ///
+    /// A scan within one [key group](crate::EnsureBucketRequest::group_by) reads a single partition
+    /// and costs little more than a get:
+    ///
+    /// ```no_run
+    /// # #[derive(serde::Deserialize)] struct Order { total: u32 }
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// let orders = client.ensure_bucket("orders").group_by("/").await?;
+    /// let last: Vec<(String, Order)> = orders.range("ada/").reverse().limit(10).json().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias("scan", "query"))]
+    pub fn range(&self, prefix: impl Into<String>) -> Range<Entry> {
+        let mut range = Range::new(self, Arc::new(entry));
+        range.builder.request.values = true;
+        let prefix = prefix.into();
+        if prefix.is_empty() {
+            range
+        } else {
+            range.prefix(prefix)
+        }
+    }
+}
+
+/// A range scan in key order, created by [`Bucket::range`] or [`Bucket::keys`].
 ///
-/// It requests page by page, one request at a time, and retries for some seconds after temporary
-/// errors. With [`Range::next`], it holds at most one page in memory.
-#[must_use = "keys are requested by `next`, or when this is awaited"]
-#[derive(Clone)]
-pub struct Range<T>(RequestBuilder<List>, Progress<T>);
+/// Await it to collect a `Vec<T>`. To hold only one page in memory, call
+/// [`try_next`](Self::try_next) or use it as a [`Stream`]. Pagination is automatic, and the scan is
+/// not a snapshot. Set all options before reading the first item.
+///
+/// The timeout applies to each page request, which is attempted up to seven times. Scans read only
+/// from primaries, so `sloppy(true)` is an error.
+///
+/// # Errors
+///
+/// - After [`Error::Siblings`] or [`Error::Decode`], the stream continues with the next key.
+/// - After a [retryable](Error::is_retryable) error, it continues at the same position.
+/// - Any other error ends the stream.
+///
+/// Awaiting the whole range returns the first error.
+#[doc(alias = "pagination")]
+#[must_use = "ranges do nothing unless awaited or polled"]
+pub struct Range<T> {
+    builder: RequestBuilder<List>,
+    cursor: Cursor,
+    decode: Decoder<T>,
+    /// The page request in flight. The cursor advances only when it completes.
+    pending: Option<SyncFuture<Result<Listing, Error>>>,
+}
 
-/// The keys of a bucket. See [`Bucket::keys`].
-pub type Keys = Range<String>;
+type Decoder<T> = Arc<dyn Fn(String, Option<KeyContent>) -> Result<T, Error> + Send + Sync>;
 
-#[derive(Clone)]
-struct Progress<T> {
+#[derive(Clone, Default)]
+struct Cursor {
     page: VecDeque<(String, Option<KeyContent>)>,
     /// How many keys may follow those in `page`.
     keys_left: u64,
-    to_item: fn(String, Option<KeyContent>) -> Result<T, Error>,
+    /// How many options were set at the first poll.
+    options_at_start: Option<usize>,
+    has_failed: bool,
 }
 
-/// An item of a listing with values.
 fn entry(key: String, content: Option<KeyContent>) -> Result<Entry, Error> {
     let content = content.ok_or_else(|| Error::UnexpectedResponse {
         node: "the node".to_owned(),
         what: format!("without the value of '{key}'"),
         write: false,
     });
-    Entry::new(key.clone(), content?)
-}
-
-impl Bucket {
-    /// Lists the keys that have a value.
-    ///
-    /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// let users = client.bucket("users");
-    /// let first: Vec<String> = users.keys().limit(10).await?;
-    /// let mut keys = users.keys().prefix("a");
-    /// while let Some(key) = keys.next().await? {
-    ///     println!("{key}");
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn keys(&self) -> Keys {
-        let mut keys = Range::new(self, String::new(), |key, _| Ok(key));
-        keys.0.forbid("page_bytes", "this listing has no values");
-        keys
-    }
-
-    /// Reads the keys with this prefix, and what they hold. A strict
-    /// [`get`](Bucket::get) of each key would return the same values.
-    ///
-    /// In a bucket with [groups](Bucket::group_by), the range of one group is read from one place,
-    /// and costs little more than a get:
-    ///
-    /// ```no_run
-    /// # #[derive(serde::Deserialize)] struct Order { total: u32 }
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// let orders = client.bucket("orders").group_by("/").ensure().await?;
-    /// let last: Vec<(String, Order)> = orders.range("ada/").reverse().limit(10).json().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn range(&self, prefix: impl Into<String>) -> Range<Entry> {
-        let mut range = Range::new(self, prefix.into(), entry);
-        range.0.request.values = true;
-        if !range.0.request.prefix.is_empty() {
-            range.0.give("prefix");
-        }
-        range
-    }
+    Entry::new(key, content?)
 }
 
 impl Range<Entry> {
-    /// Returns each key with its content as a type of the program, as [`Entry::json`] does.
+    /// Deserializes each value with [`Entry::json`], and yields `(key, value)` pairs.
     ///
-    /// A key whose value cannot be converted is an error, for example if it has siblings. To skip
-    /// such a key, call [`Range::next`] again.
-    pub fn json<T: DeserializeOwned>(self) -> Range<(String, T)> {
-        let Range(draft, progress) = self;
-        let progress = Progress {
-            page: progress.page,
-            keys_left: progress.keys_left,
-            to_item: |key, content| {
-                let entry = entry(key, content)?;
-                Ok((entry.key.clone(), entry.json()?))
-            },
-        };
-        Range(draft, progress)
+    /// A key with different siblings is an error, unless you add [`resolve`](Range::resolve).
+    pub fn json<T: DeserializeOwned + 'static>(self) -> Range<(String, T)> {
+        self.decode_values(Entry::json)
+    }
+}
+
+impl<T: DeserializeOwned + 'static> Range<(String, T)> {
+    /// Calls `merge` for each key that has different siblings. Nothing is stored.
+    ///
+    /// ```no_run
+    /// # async fn example(scores: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// let highest = |siblings: Vec<u32>| siblings.into_iter().max().unwrap_or(0);
+    /// let scores: Vec<(String, u32)> = scores.range("").json().resolve(highest).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn resolve(mut self, merge: impl Fn(Vec<T>) -> T + Send + Sync + 'static) -> Self {
+        self.builder.mark_set("resolve");
+        self.decode_values(move |entry| entry.resolve(&merge))
     }
 }
 
 impl<T> Range<T> {
-    fn new(
-        bucket: &Bucket,
-        prefix: String,
-        to_item: fn(String, Option<KeyContent>) -> Result<T, Error>,
-    ) -> Self {
+    fn new(bucket: &Bucket, decode: Decoder<T>) -> Self {
         let request = List {
             bucket: bucket.name.clone(),
-            prefix,
             limit: LIST_KEYS_DEFAULT,
-            options: Options::default(),
             ..List::default()
         };
-        let progress = Progress {
-            page: VecDeque::new(),
-            keys_left: u64::MAX,
-            to_item,
-        };
-        let mut draft = RequestBuilder::new(bucket.client.clone(), request);
-        if bucket.client.is_in_session() {
-            draft.refuse("listings do not support sessions: list without the session".to_owned());
+        Range {
+            builder: RequestBuilder::new(&bucket.client, request),
+            cursor: Cursor {
+                keys_left: u64::MAX,
+                ..Cursor::default()
+            },
+            decode,
+            pending: None,
         }
-        Range(draft, progress)
+    }
+
+    fn decode_values<V>(
+        self,
+        decode: impl Fn(&Entry) -> Result<V, Error> + Send + Sync + 'static,
+    ) -> Range<(String, V)> {
+        Range {
+            builder: self.builder,
+            cursor: self.cursor,
+            decode: Arc::new(move |key, content| {
+                let entry = entry(key, content)?;
+                decode(&entry).map(|value| (entry.key, value))
+            }),
+            pending: self.pending,
+        }
     }
 
     /// Returns only keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.0.give("prefix");
-        self.0.request.prefix = prefix.into();
+        self.builder.mark_set("prefix");
+        self.builder.request.prefix = prefix.into();
         self
     }
 
-    /// Begins with the greatest key.
+    /// Scans in descending order.
     pub fn reverse(mut self) -> Self {
-        self.0.request.reverse = true;
+        self.builder.mark_set("reverse");
+        self.builder.request.reverse = true;
         self
     }
 
-    /// Returns only this key and greater ones.
+    /// Sets the inclusive lower bound.
     pub fn start(mut self, start: impl Into<String>) -> Self {
-        self.0.give("start");
-        self.0.request.start = Some(start.into());
+        self.builder.mark_set("start");
+        self.builder.request.start = Some(start.into());
         self
     }
 
-    /// Returns only keys less than this one.
+    /// Sets the exclusive upper bound.
     pub fn end(mut self, end: impl Into<String>) -> Self {
-        self.0.give("end");
-        self.0.request.end = Some(end.into());
+        self.builder.mark_set("end");
+        self.builder.request.end = Some(end.into());
         self
     }
 
-    /// Returns only the keys that come after this one, which need not exist. With
-    /// [`reverse`](Range::reverse), these are lesser keys.
+    /// Resumes after this key in scan order. The key need not exist.
     pub fn after(mut self, after: impl Into<String>) -> Self {
-        self.0.give("after");
-        self.0.request.after = Some(after.into());
+        self.builder.mark_set("after");
+        self.builder.request.after = Some(after.into());
         self
     }
 
-    /// The maximum number of keys that are returned. The default is no limit.
+    /// Limits the total number of keys. The default is unlimited.
     pub fn limit(mut self, keys: u64) -> Self {
-        self.0.give("limit");
-        self.1.keys_left = keys;
+        self.builder.mark_set("limit");
+        self.cursor.keys_left = keys;
         self
     }
 
-    /// The maximum number of keys that one request returns, from 1 to 10,000. The default is 1,000.
+    /// Sets the maximum number of keys per page, from 1 to 10,000. The default is 1,000.
     pub fn page_size(mut self, keys: u32) -> Self {
-        self.0.give("page_size");
-        self.0.request.limit = keys;
+        self.builder.mark_set("page_size");
+        self.builder.request.limit = keys;
         self
     }
 
-    /// The size at which a page of values ends, in bytes. The default is 4 MiB. A page has one key
-    /// at least.
+    /// Ends a page once its values total this many bytes. The default and maximum is 4 MiB.
     pub fn page_bytes(mut self, bytes: u32) -> Self {
-        self.0.give("page_bytes");
-        self.0.request.bytes_max = bytes;
+        self.builder.mark_set("page_bytes");
+        self.builder.request.bytes_max = bytes;
         self
     }
 
-    options!(
-        /// How many replicas of each partition must answer.
-        r,
-        /// How many of these must be primaries.
-        pr
-    );
+    read_options!();
+    stream_methods!(T);
 
-    /// Whether the next key, if there is one, needs another request. This is a good moment to flush
-    /// what was collected.
+    /// Returns whether the current page is exhausted, which is a good time to flush output.
     #[must_use]
     pub fn is_page_end(&self) -> bool {
-        self.1.page.is_empty()
+        self.cursor.page.is_empty()
     }
 
-    /// The next key. `None` after the last one. If the future is dropped before it is ready, no key
-    /// is lost: another call returns the same key.
-    ///
-    /// # Errors
-    ///
-    /// The errors of any request. Another call continues where this one failed. If the value of a
-    /// key cannot be converted, another call continues after this key.
-    pub async fn next(&mut self) -> Result<Option<T>, Error> {
-        while self.1.page.is_empty() && self.1.keys_left > 0 {
-            let listing = self.request_page().await?;
+    fn validate(&mut self) -> Result<(), Error> {
+        let builder = &mut self.builder;
+        let options = builder.options_set().len();
+        if *self.cursor.options_at_start.get_or_insert(options) != options {
+            builder.invalidate("scan already started; set options before reading the first item");
+        }
+        if builder.client.is_in_session() {
+            builder.invalidate("scans do not support sessions; use a client without a session");
+        }
+        if builder.request.options.sloppy == Some(true) {
+            builder.invalidate("scans do not support sloppy quorums; remove the option");
+        }
+        builder.validate()
+    }
+
+    /// Fetches pages until one has a key or the range is exhausted.
+    fn poll_page(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        self.validate()?;
+        let cursor = &mut self.cursor;
+        while cursor.page.is_empty() && cursor.keys_left > 0 {
+            let fetch = || SyncFuture::new(fetch_page(self.builder.clone(), cursor.keys_left));
+            let result = ready!(self.pending.get_or_insert_with(fetch).poll(cx));
+            self.pending = None;
+            let listing = result?;
             let mut contents = listing.contents.into_iter();
-            let keys = listing.keys.into_iter();
-            let mut page: VecDeque<_> = keys.map(|key| (key, contents.next())).collect();
-            page.truncate(usize::try_from(self.1.keys_left).unwrap_or(usize::MAX));
-            self.1.keys_left = match listing.next {
-                Some(_) => self.1.keys_left - page.len() as u64,
+            let limit = usize::try_from(cursor.keys_left).unwrap_or(usize::MAX);
+            let keys = listing.keys.into_iter().take(limit);
+            cursor.page = keys.map(|key| (key, contents.next())).collect();
+            cursor.keys_left = match listing.next {
+                Some(_) => cursor.keys_left - cursor.page.len() as u64,
                 None => 0,
             };
-            self.0.request.after = listing.next;
-            self.1.page = page;
+            self.builder.request.after = listing.next;
         }
-        let next = self.1.page.pop_front();
-        next.map(|(key, content)| (self.1.to_item)(key, content))
-            .transpose()
+        Poll::Ready(Ok(()))
     }
+}
 
-    async fn request_page(&self) -> Result<Listing, Error> {
-        let mut draft = self.0.clone();
-        let keys_left = u32::try_from(self.1.keys_left).unwrap_or(u32::MAX);
-        draft.request.limit = draft.request.limit.min(keys_left);
-        let (began, mut retries) = (Instant::now(), 0);
-        loop {
-            match draft.clone().send(Request::List).await.result {
-                Ok(Answer::Listed(listing)) => return Ok(listing),
-                Ok(other) => return Err(unexpected(&other, false)),
-                Err(error) if retries + 1 < ATTEMPTS_MAX && error.is_retryable() => {
-                    if began.elapsed() >= LOG_AFTER {
-                        tracing::warn!("listing failed, retrying: {error}");
-                    }
-                    tokio::time::sleep(BACKOFF.next(&mut retries)).await;
+async fn fetch_page(mut builder: RequestBuilder<List>, keys_left: u64) -> Result<Listing, Error> {
+    let keys_left = u32::try_from(keys_left).unwrap_or(u32::MAX);
+    builder.request.limit = builder.request.limit.min(keys_left);
+    let (started, mut retries) = (Instant::now(), 0);
+    loop {
+        match builder.clone().send(Request::List).await.result {
+            Ok(Answer::Listed(listing)) => return Ok(listing),
+            Ok(other) => return Err(unexpected(&other, false)),
+            Err(error) if retries + 1 < ATTEMPTS_MAX && error.is_retryable() => {
+                if started.elapsed() >= LOG_AFTER {
+                    tracing::warn!("listing failed, retrying: {error}");
                 }
-                Err(error) => return Err(error),
+                tokio::time::sleep(BACKOFF.next(&mut retries)).await;
             }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+impl<T> Stream for Range<T> {
+    type Item = Result<T, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.cursor.has_failed {
+            return Poll::Ready(None);
+        }
+        if let Err(error) = ready!(self.poll_page(cx)) {
+            self.cursor.has_failed = !error.is_retryable();
+            return Poll::Ready(Some(Err(error)));
+        }
+        let next = self.cursor.page.pop_front();
+        Poll::Ready(next.map(|(key, content)| (self.decode)(key, content)))
+    }
+}
+
+impl<T: Send + 'static> IntoFuture for Range<T> {
+    type Output = Result<Vec<T>, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(mut self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let mut items = Vec::new();
+            while let Some(item) = self.try_next().await? {
+                items.push(item);
+            }
+            Ok(items)
+        })
+    }
+}
+
+/// The clone continues independently from the same position.
+impl<T> Clone for Range<T> {
+    fn clone(&self) -> Self {
+        Range {
+            builder: self.builder.clone(),
+            cursor: self.cursor.clone(),
+            decode: self.decode.clone(),
+            pending: None,
         }
     }
 }
 
 impl<T> fmt::Debug for Range<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Range").field(&self.0.request).finish()
-    }
-}
-
-impl<T: Send + 'static> IntoFuture for Range<T> {
-    type Output = Result<Vec<T>, Error>;
-    type IntoFuture = Pending<'static, Self::Output>;
-
-    fn into_future(mut self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let mut all = Vec::new();
-            while let Some(item) = self.next().await? {
-                all.push(item);
-            }
-            Ok(all)
-        })
+        f.debug_tuple("Range").field(&self.builder).finish()
     }
 }

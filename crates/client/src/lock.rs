@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::requests::{Pending, given_twice, unexpected};
+use crate::requests::{BoxFuture, duplicate_option, unexpected};
 
 /// The holder uses this part of its lease. The rest is a margin for clock drift and late timers.
 const USABLE: f64 = 0.9;
@@ -34,18 +34,20 @@ const PAUSE: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Bucket {
-    /// Acquires the lock with this key. The bucket must be linearizable.
+    /// Acquires a distributed lock on `key`. Resolves to a [`Lock`]. The bucket must be
+    /// [linearizable](crate::Consistency::Linearizable).
     ///
     /// The client renews the lease in the background. If it cannot, [`Lock::lost`] resolves before
-    /// another client can take the lock over. A paused process cannot react in time, so an outside
-    /// resource must check the [fencing token](Lock::fencing_token).
+    /// another client can take over. A paused process cannot react in time, so external resources
+    /// must check the [fencing token](Lock::fencing_token). Locks are not reentrant.
     ///
     /// ```no_run
     /// # async fn send_invoices(token: u64) {}
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// use quorate_client::Consistency;
     /// use std::time::Duration;
     ///
-    /// let locks = client.bucket("locks");
+    /// let locks = client.ensure_bucket("locks").consistency(Consistency::Linearizable).await?;
     /// let lock = locks.lock("invoices").timeout(Duration::from_secs(60)).await?;
     /// tokio::select! {
     ///     () = send_invoices(lock.fencing_token()) => {}
@@ -58,9 +60,10 @@ impl Bucket {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidRequest`] if the lease or the name is invalid, or the client is in a
-    /// session. [`Error::Refused`] if the bucket is not linearizable, or the key has another value.
-    /// After the timeout, [`Error::Locked`], or the error of the last attempt if that has failed.
+    /// - [`Error::Locked`] if the lock is still held at the [timeout](LockRequest::timeout). If the
+    ///   last attempt failed for another reason, its error is returned instead.
+    /// - [`Error::Refused`] if the bucket is not linearizable, or the key stores another value.
+    /// - [`Error::InvalidRequest`] if the lease or name is invalid, or the client is in a session.
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
         LockRequest {
             bucket: self.clone(),
@@ -73,11 +76,10 @@ impl Bucket {
     }
 }
 
-/// The acquisition of a lock under construction: await it to wait for the lock. Waiters get the
-/// lock in arrival order. Dropping the future leaves the queue.
+/// A lock acquisition, created by [`Bucket::lock`]. Await it to get the [`Lock`].
 ///
-/// If it fails or is dropped, a delayed request may still take effect. Other clients then wait for
-/// one lease.
+/// Waiters are served in FIFO order, and dropping the future leaves the queue. After a failure or
+/// cancellation, a delayed request may still take the lock, which then expires after one lease.
 #[must_use = "a lock is acquired when the request is awaited"]
 #[derive(Clone, Debug)]
 pub struct LockRequest {
@@ -91,28 +93,30 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// How long others wait if this holder fails: from 1 second to 1 day. The default is
-    /// [`Lock::LEASE_DEFAULT`]. The holder keeps the lock through outages of half this time.
+    /// Sets the lease duration, from 1 second to 1 day: how long others wait if the holder crashes.
+    /// The holder survives outages of half this duration. The default is 15 seconds.
     pub fn lease(mut self, lease: Duration) -> Self {
         if self.lease.replace(lease).is_some() {
-            self.invalid.get_or_insert(given_twice("lease"));
+            self.invalid.get_or_insert(duplicate_option("lease"));
         }
         self
     }
 
-    /// The name that other clients see in [`Error::Locked`]: 1 to 128 bytes. The default is the
-    /// host name and the process id.
+    /// Sets the holder name that other clients see in [`Error::Locked`], from 1 to 128 bytes.
+    /// Defaults to the host name and process id.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         if self.name.replace(name.into()).is_some() {
-            self.invalid.get_or_insert(given_twice("name"));
+            self.invalid.get_or_insert(duplicate_option("name"));
         }
         self
     }
 
-    /// How long to wait for the lock. Zero makes one attempt. By default, there is no limit.
+    /// Sets how long to wait for the lock. `Duration::ZERO` makes a single attempt (try-lock). The
+    /// default is to wait forever, regardless of the client's timeout.
+    #[doc(alias = "try_lock")]
     pub fn timeout(mut self, timeout: impl Into<Option<Duration>>) -> Self {
         if self.timeout.is_some() {
-            self.invalid.get_or_insert(given_twice("timeout"));
+            self.invalid.get_or_insert(duplicate_option("timeout"));
         }
         self.timeout = timeout.into();
         self
@@ -123,7 +127,7 @@ impl LockRequest {
             return Err(Error::InvalidRequest { reason });
         }
         if self.bucket.client.is_in_session() {
-            let reason = "locks do not support sessions: lock without the session".to_owned();
+            let reason = "locks do not support sessions; use a client without a session".to_owned();
             return Err(Error::InvalidRequest { reason });
         }
         let claim = Claim {
@@ -160,17 +164,17 @@ impl LockRequest {
 
 impl IntoFuture for LockRequest {
     type Output = Result<Lock, Error>;
-    type IntoFuture = Pending<'static, Self::Output>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
     }
 }
 
-/// An acquired lock. See [`Bucket::lock`].
+/// A guard for a lock acquired with [`Bucket::lock`].
 ///
-/// Dropping it releases the lock in the background. If the runtime ends first, other clients wait
-/// for one lease.
+/// Dropping it releases the lock in the background. Call [`release`](Self::release) before the
+/// runtime shuts down, or other clients wait for the lease to expire.
 #[must_use = "dropping a lock releases it"]
 #[derive(Debug)]
 pub struct Lock {
@@ -182,7 +186,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// The lease of a lock whose request sets none.
+    /// The default lease duration.
     pub const LEASE_DEFAULT: Duration = Duration::from_millis(LOCK_LEASE_MS_DEFAULT as u64);
 
     fn hold(claim: Claim, grant: Grant) -> Lock {
@@ -211,21 +215,20 @@ impl Lock {
         }
     }
 
-    /// A number that is greater than that of each earlier holder, and less than that of each later
-    /// one. Renewals do not change it.
+    /// Returns the fencing token, which increases with each new holder. Renewals do not change it.
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.token
     }
 
-    /// Whether the lease still lasts. A lost lease never comes back.
+    /// Returns whether the lease is still valid. A lost lease is never regained.
     #[must_use]
     pub fn is_held(&self) -> bool {
         !self.lease.remaining().is_zero()
     }
 
-    /// Resolves when the lease is lost: no renewal was confirmed for nine tenths of the lease, or
-    /// the key was deleted or overwritten. This waits for no request.
+    /// Resolves when the lease is lost: no renewal was confirmed for 90% of the lease, or the key
+    /// was deleted or overwritten. It is cancel safe, and works while the cluster is unreachable.
     pub async fn lost(&self) {
         self.expires_within(Duration::ZERO).await;
     }
@@ -236,13 +239,13 @@ impl Lock {
         self.lease.falls_to(notice).await;
     }
 
-    /// Releases the lock. This leaves the key alone if another client holds it by now.
+    /// Releases the lock. A later holder is not affected.
     ///
     /// # Errors
     ///
-    /// [`Error::LockLost`] if the key no longer names this holder, so that another client may have
-    /// held the lock. The error of the last request, after five seconds of retries. Other clients
-    /// then wait for at most one lease.
+    /// [`Error::LockLost`] if the lock was lost, so another client may have held it. Otherwise the
+    /// last request error after 5 seconds of retries; the lock then expires within one lease.
+    #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
         drop(self.guard);
         self.task.await.unwrap_or_else(|ended| {
@@ -283,7 +286,7 @@ impl Claim {
         match self
             .bucket
             .client
-            .call_explained(request, Some(limit))
+            .call_explained(request, limit)
             .await
             .result?
         {

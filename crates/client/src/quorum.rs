@@ -1,25 +1,27 @@
 //! Consistency levels: quorums, and conversions to them.
 
-/// How many replicas must take part in a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+use sealed::Sealed;
+
+/// A consistency level: how many replicas must respond to a request.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Quorum {
     /// This number of replicas, in any region.
     Count(u8),
-    /// More than half of all replicas.
+    /// A majority of all replicas (`"quorum"`).
     Majority,
-    /// Every replica.
+    /// Every replica (`"all"`).
     All,
-    /// More than half of the replicas in the region of the node that handles the request.
+    /// A majority in the coordinator's region (`"local_quorum"`).
     Local,
-    /// More than half of the replicas in each region.
+    /// A majority in every region (`"each_quorum"`).
     Each,
 }
 
-/// A quorum as a number of replicas, by its name, or as a [`Quorum`].
+/// A quorum argument: a replica count, a name, or a [`Quorum`]. This trait is sealed.
 ///
-/// The names are `one`, `quorum`, `all`, `local_quorum` and `each_quorum`. A request with another
-/// name fails with [`Error::InvalidRequest`](crate::Error::InvalidRequest), and is not sent.
+/// The names are `one`, `quorum`, `all`, `local_quorum` and `each_quorum`. Any other name fails the
+/// request with [`Error::InvalidRequest`](crate::Error::InvalidRequest).
 ///
 /// ```no_run
 /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
@@ -28,13 +30,23 @@ pub enum Quorum {
 /// # Ok(())
 /// # }
 /// ```
-pub trait IntoQuorum {
-    /// Converts it, or returns a sentence if there is no quorum of this name.
-    #[doc(hidden)]
-    fn into_quorum(self) -> Result<quorate_protocol::Quorum, String>;
+pub trait IntoQuorum: Sealed {}
+
+impl IntoQuorum for Quorum {}
+impl IntoQuorum for u8 {}
+impl IntoQuorum for &str {}
+impl IntoQuorum for &String {}
+impl IntoQuorum for String {}
+#[doc(hidden)]
+impl IntoQuorum for quorate_protocol::Quorum {}
+
+mod sealed {
+    pub trait Sealed {
+        fn into_quorum(self) -> Result<quorate_protocol::Quorum, String>;
+    }
 }
 
-impl IntoQuorum for Quorum {
+impl Sealed for Quorum {
     fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
         Ok(match self {
             Quorum::Count(count) => quorate_protocol::Quorum::Count(count),
@@ -46,14 +58,32 @@ impl IntoQuorum for Quorum {
     }
 }
 
-impl IntoQuorum for u8 {
+impl Sealed for u8 {
     fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
         Ok(quorate_protocol::Quorum::Count(self))
     }
 }
 
-impl IntoQuorum for &str {
+impl Sealed for &str {
     fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
         self.parse()
+    }
+}
+
+impl Sealed for &String {
+    fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
+        self.parse()
+    }
+}
+
+impl Sealed for String {
+    fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
+        self.parse()
+    }
+}
+
+impl Sealed for quorate_protocol::Quorum {
+    fn into_quorum(self) -> Result<quorate_protocol::Quorum, String> {
+        Ok(self)
     }
 }

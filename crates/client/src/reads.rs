@@ -1,228 +1,266 @@
-//! Reading keys.
+//! Reads by key.
 
-use std::collections::BTreeMap;
-use std::sync::PoisonError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, BucketRequest, Get, KeyAnswer, Options, Request,
+    Action, BucketAction, BucketKind, Get, KeyAnswer, KeyWrite, Lifetime, Options, Request, Write,
 };
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
-use crate::entry::{CrdtValue, Entry, wrong_kind};
+use crate::client::{deadline, remaining};
+use crate::entry::{CrdtValue, Entry, FOUND_CRDT, FOUND_OBJECT, decode_error};
 use crate::error::Error;
 use crate::explain::ExplainOutput;
-use crate::requests::{RequestBuilder, awaited, of_key, options, unexpected};
+use crate::options::get_options;
+use crate::requests::{BoxFuture, RequestBuilder, impl_request, unexpected};
+use crate::ttl::millis;
 use crate::value::Object;
-use crate::writes::touch;
 
-/// How many reads [`Bucket::get_all`] sends at a time.
-const GETS_AT_ONCE: usize = 64;
-
-/// Refuses a touch whose result would be of the wrong kind, before it changes the time to live.
-/// Asks for the kind of the bucket, unless the client knows that it fits.
-async fn check_kind(draft: &RequestBuilder<Get>, wants_crdt: bool) -> Result<(), Error> {
-    let Get { bucket, key, .. } = draft.clone().checked()?;
-    let known = || {
-        let known = draft.client.shared.has_crdts.lock();
-        known.unwrap_or_else(PoisonError::into_inner)
-    };
-    if known().get(&bucket) == Some(&wants_crdt) {
-        return Ok(());
-    }
-    let action = BucketAction::Show;
-    let show = Request::Bucket(BucketRequest { bucket, action });
-    let shown = match draft.client.call(show, draft.timeout).await? {
-        Answer::Bucket(shown) => shown,
-        other => return Err(unexpected(&other, false)),
-    };
-    // A bucket that was never used has no values, and no kind yet.
-    if shown.has_fixed_kind() || shown.version > 0 {
-        let is_crdt = shown
-            .kind
-            .parse()
-            .is_ok_and(|kind: BucketKind| kind.is_crdt());
-        known().insert(shown.name, is_crdt);
-        if is_crdt != wants_crdt {
-            return Err(wrong_kind(key, is_crdt));
-        }
-    }
-    Ok(())
-}
-
-/// A read of a key under construction: await it to send it.
-///
-/// Sends one request at a time. If the answer takes long, the client also sends it to a second node
-/// and takes the first answer. Dropping the future leaves nothing behind.
-#[must_use = "a request is sent when it is awaited"]
-#[derive(Clone, Debug)]
-pub struct GetRequest<T = Object>(RequestBuilder<Get>, Reading<T>);
-
-#[derive(Clone, Debug)]
-struct Reading<T> {
-    /// The new time to live of the value, if the read sets it.
-    ttl: Option<Duration>,
-    /// Whether `to_result` takes only CRDTs, or only other values. `None` if it takes both.
-    wants_crdt: Option<bool>,
-    to_result: fn(Entry) -> Result<T, Error>,
-}
-
-/// A read of a counter, set or map under construction: await it to send it.
-pub type GetCrdtRequest = GetRequest<CrdtValue>;
-
-impl<T> GetRequest<T> {
-    fn new(bucket: &Bucket, key: String, to_result: fn(Entry) -> Result<T, Error>) -> Self {
-        let request = Get::new(bucket.name.clone(), key, Options::default());
-        let draft = RequestBuilder::new(bucket.client.clone(), request);
-        let reading = Reading {
-            ttl: None,
-            wants_crdt: None,
-            to_result,
-        };
-        GetRequest(draft, reading)
-    }
-
-    fn wants_crdt(mut self, wants_crdt: bool) -> Self {
-        self.1.wants_crdt = Some(wants_crdt);
-        self
-    }
-
-    options!(
-        /// How many replicas must answer: a number, a name such as `"quorum"`, or a
-        /// [`Quorum`](crate::Quorum).
-        r,
-        /// How many of these must be primaries.
-        pr
-    );
-
-    /// Whether other nodes may replace unreachable primaries. The default is that of the bucket.
-    pub fn sloppy(mut self, is_sloppy: bool) -> Self {
-        self.0.give("sloppy");
-        self.0.request.options.sloppy = Some(is_sloppy);
-        self
-    }
-
-    /// Also sets the time to live of the value, from now on. A value that expires later, or never,
-    /// keeps its expiry time. This makes the read a write, which needs the permission to write, and
-    /// which costs as much. The first touch in a bucket also asks for the kind of the bucket.
-    ///
-    /// ```no_run
-    /// # async fn example(sessions: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
-    /// use std::time::Duration;
-    ///
-    /// let session = sessions.get("7d0f1b").touch(Duration::from_secs(30 * 60)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn touch(mut self, ttl: Duration) -> Self {
-        self.0.give("touch");
-        self.1.ttl = Some(ttl);
-        self
-    }
-
-    /// Records that the program sets an option of a request that begins with this read.
-    pub(crate) fn give(&mut self, option: &'static str) {
-        self.0.give(option);
-    }
-
-    /// Takes a reservation at the write owner, if there is a number for one.
-    pub(crate) fn reserving(mut self, reservation: Option<u32>) -> Self {
-        let options = &mut self.0.request.options;
-        (options.before_write, options.reservation) = (reservation.is_some(), reservation);
-        self
-    }
-
-    /// The key and the quorums.
-    pub(crate) fn request(&self) -> &Get {
-        &self.0.request
-    }
-
-    async fn run(self) -> ExplainOutput<Option<T>> {
-        let GetRequest(mut draft, reading) = self;
-        let Reading { ttl, to_result, .. } = reading;
-        if let (Some(_), Some(wants_crdt)) = (ttl, reading.wants_crdt) {
-            let began = tokio::time::Instant::now();
-            if let Err(error) = Box::pin(check_kind(&draft, wants_crdt)).await {
-                return ExplainOutput::unsent(Err(error));
-            }
-            draft.timeout = draft.timeout.map(|all| all.saturating_sub(began.elapsed()));
-        }
-        let key = draft.request.key.clone();
-        let explained = match ttl {
-            None => draft.send(Request::Get).await.and_then(of_key),
-            Some(ttl) => draft.map(|get| touch(get, ttl)).send_write().await,
-        };
-        explained.and_then(|answer| match answer {
-            KeyAnswer::Found(content) => to_result(Entry::new(key, content)?).map(Some),
-            KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => Ok(None),
-        })
-    }
-}
-
-awaited!(GetRequest => Option<Object>);
-awaited!(GetRequest<Entry> => Option<Entry>);
-awaited!(GetCrdtRequest => Option<CrdtValue>);
+/// The maximum number of concurrent reads per [`Bucket::get_all`].
+const GET_ALL_CONCURRENCY: usize = 64;
 
 impl Bucket {
-    /// Reads a key. `None` if it has no value.
+    /// Reads a key. Resolves to `None` if it does not exist.
     ///
-    /// A key has several values if clients have written it at the same time.
-    /// [`Object::one`] returns
-    /// the value if there is only one.
+    /// Read CRDTs through the [`counter`](Self::counter), [`set`](Self::set) and
+    /// [`map`](Self::map) handles instead.
     ///
     /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// let users = client.bucket("users");
-    /// if let Some(found) = users.get("ada").r(1).await? {
-    ///     println!("{:?}", found.one()?.data);
+    /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
+    /// if let Some(object) = users.get("ada").r(1).await? {
+    ///     println!("{}", object.text()?);
     /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub fn get(&self, key: impl Into<String>) -> GetRequest {
-        GetRequest::new(self, key.into(), Object::try_from).wants_crdt(false)
+    pub fn get(&self, key: impl Into<String>) -> GetRequest<Option<Object>> {
+        GetRequest::new(self.read(key, ExpectedKind::Object), convert)
     }
 
-    /// Reads a counter, set or map of any kind. The handles [`counter`](Bucket::counter),
-    /// [`set`](Bucket::set) and [`map`](Bucket::map) return the types of their kind.
-    pub fn get_crdt(&self, key: impl Into<String>) -> GetCrdtRequest {
-        GetRequest::new(self, key.into(), CrdtValue::try_from).wants_crdt(true)
+    /// Reads a counter, set or map with its context and expiry time. Resolves to `None` if the key
+    /// does not exist.
+    pub fn get_crdt(&self, key: impl Into<String>) -> GetRequest<Option<CrdtValue>> {
+        GetRequest::new(self.read(key, ExpectedKind::AnyCrdt), convert)
     }
 
-    /// Reads a key of a bucket of any kind. `None` if it is absent.
-    pub fn get_entry(&self, key: impl Into<String>) -> GetRequest<Entry> {
-        GetRequest::new(self, key.into(), Ok)
+    /// Reads a key from a bucket of any kind. Resolves to `None` if it does not exist.
+    pub fn get_entry(&self, key: impl Into<String>) -> GetRequest<Option<Entry>> {
+        GetRequest::new(self.read(key, ExpectedKind::Any), Ok)
     }
 
-    /// Reads any number of keys, 64 at a time. The result leaves out absent keys. Dropping
-    /// the future leaves nothing behind.
-    ///
-    /// # Errors
-    ///
-    /// The first error of a read. The others are then discarded.
-    pub async fn get_all(
+    /// Reads several keys concurrently. Resolves to a `BTreeMap<String, Object>` of those that
+    /// exist.
+    #[doc(alias("get_many", "multi_get", "batch_get"))]
+    pub fn get_all(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> GetAllRequest {
+        GetAllRequest {
+            builder: self.read("", ExpectedKind::Object),
+            keys: keys.into_iter().map(Into::into).collect(),
+        }
+    }
+
+    pub(crate) fn read(
         &self,
-        keys: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Result<BTreeMap<String, Object>, Error> {
-        let mut waiting = keys.into_iter();
-        let mut reading = JoinSet::new();
-        let mut all = BTreeMap::new();
+        key: impl Into<String>,
+        kind: ExpectedKind,
+    ) -> RequestBuilder<KeyRead> {
+        let read = KeyRead {
+            bucket: self.name.clone(),
+            key: key.into(),
+            kind,
+            options: Options::default(),
+            touch: None,
+        };
+        RequestBuilder::new(&self.client, read)
+    }
+}
+
+pub(crate) fn convert<T: TryFrom<Entry>>(entry: Option<Entry>) -> Result<Option<T>, T::Error> {
+    entry.map(T::try_from).transpose()
+}
+
+type Decoder<T> = Arc<dyn Fn(Option<Entry>) -> Result<T, Error> + Send + Sync>;
+
+/// A read of one key. Await it to get a `Result<T, Error>`.
+///
+/// Created by [`Bucket::get`] and by the `get` method of every CRDT handle. It fails with
+/// [`Error::Decode`] if that method does not match the kind of the stored value.
+#[must_use = "requests do nothing unless awaited"]
+pub struct GetRequest<T> {
+    builder: RequestBuilder<KeyRead>,
+    decode: Decoder<T>,
+}
+
+impl<T> GetRequest<T> {
+    pub(crate) fn new(
+        builder: RequestBuilder<KeyRead>,
+        decode: impl Fn(Option<Entry>) -> Result<T, Error> + Send + Sync + 'static,
+    ) -> Self {
+        let decode = Arc::new(decode);
+        GetRequest { builder, decode }
+    }
+
+    get_options!();
+
+    pub(crate) async fn run(self) -> ExplainOutput<T> {
+        self.builder.send_read().await.and_then(&*self.decode)
+    }
+}
+
+impl_request!([T: 'static] 'static, GetRequest<T> => T);
+
+impl<T> Clone for GetRequest<T> {
+    fn clone(&self) -> Self {
+        GetRequest {
+            builder: self.builder.clone(),
+            decode: self.decode.clone(),
+        }
+    }
+}
+
+impl<T> fmt::Debug for GetRequest<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("GetRequest").field(&self.builder).finish()
+    }
+}
+
+/// A read of several keys, created by [`Bucket::get_all`].
+///
+/// It sends one request per key, at most 64 at a time, so the result is not a snapshot. The
+/// options, including the timeout, apply to each request. The first error cancels the others.
+#[must_use = "requests do nothing unless awaited"]
+#[derive(Clone, Debug)]
+pub struct GetAllRequest {
+    /// The template for each read, with an empty key.
+    builder: RequestBuilder<KeyRead>,
+    keys: BTreeSet<String>,
+}
+
+impl GetAllRequest {
+    get_options!();
+
+    async fn run(mut self) -> Result<BTreeMap<String, Object>, Error> {
+        self.builder.validate()?;
+        let mut reads = JoinSet::new();
+        let mut objects = BTreeMap::new();
         loop {
-            while reading.len() < GETS_AT_ONCE
-                && let Some(key) = waiting.next()
+            while reads.len() < GET_ALL_CONCURRENCY
+                && let Some(key) = self.keys.pop_first()
             {
-                reading.spawn(self.get(key).into_future());
+                let mut read = self.builder.clone();
+                read.request.key = key;
+                reads.spawn(GetRequest::new(read, convert::<Object>).into_future());
             }
-            match reading.join_next().await {
-                Some(Ok(read)) => {
-                    let found = read?;
-                    all.extend(found.map(|found| (found.key().to_owned(), found)));
-                }
+            match reads.join_next().await {
+                Some(Ok(read)) => objects.extend(read?.map(|object| (object.key.clone(), object))),
                 // Requests do not panic, and nothing else aborts these tasks.
-                Some(Err(ended)) => std::panic::resume_unwind(ended.into_panic()),
-                None => return Ok(all),
+                Some(Err(error)) => std::panic::resume_unwind(error.into_panic()),
+                None => return Ok(objects),
             }
         }
+    }
+}
+
+impl IntoFuture for GetAllRequest {
+    type Output = Result<BTreeMap<String, Object>, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+/// The parameters of a read by key.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyRead {
+    bucket: String,
+    key: String,
+    kind: ExpectedKind,
+    pub(crate) options: Options,
+    pub(crate) touch: Option<Duration>,
+}
+
+/// The bucket kinds whose values a read can decode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ExpectedKind {
+    Any,
+    Object,
+    AnyCrdt,
+    Crdt(BucketKind),
+}
+
+impl ExpectedKind {
+    fn check(self, actual: BucketKind) -> Result<(), String> {
+        match self {
+            Self::Object if actual.is_crdt() => Err(FOUND_CRDT.to_owned()),
+            Self::AnyCrdt | Self::Crdt(_) if !actual.is_crdt() => Err(FOUND_OBJECT.to_owned()),
+            Self::Crdt(kind) if kind != actual => Err(format!("expected {kind}, found {actual}")),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl RequestBuilder<KeyRead> {
+    pub(crate) async fn send_read(mut self) -> ExplainOutput<Option<Entry>> {
+        let (key, touch) = (self.request.key.clone(), self.request.touch);
+        if touch.is_some() {
+            let deadline = deadline(self.timeout);
+            if let Err(error) = Box::pin(self.check_kind()).await {
+                return ExplainOutput::unsent(Err(error));
+            }
+            self.timeout = remaining(deadline);
+        }
+        let output = self.send(KeyRead::into_request).await;
+        output.and_then(|answer| match answer.of_key() {
+            Ok(KeyAnswer::Found(content)) => Entry::new(key, content).map(Some),
+            Ok(KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_)) => Ok(None),
+            Err(other) => Err(unexpected(&other, touch.is_some())),
+        })
+    }
+
+    /// Rejects a touch of the wrong kind before it changes the TTL. Fetches the bucket kind unless
+    /// the cached one matches.
+    async fn check_kind(&self) -> Result<(), Error> {
+        self.validate()?;
+        let KeyRead {
+            bucket, key, kind, ..
+        } = &self.request;
+        let cache = || {
+            let cache = self.client.shared.bucket_kinds.lock();
+            cache.unwrap_or_else(PoisonError::into_inner)
+        };
+        let cached = cache().get(bucket).copied();
+        if *kind == ExpectedKind::Any || cached.is_some_and(|actual| kind.check(actual).is_ok()) {
+            return Ok(());
+        }
+        let bucket = self.client.with_timeout(self.timeout).bucket(bucket);
+        let description = bucket.manage(BucketAction::Show).await?;
+        // A bucket that was never used has no values and no kind yet.
+        if (description.has_fixed_kind() || description.version > 0)
+            && let Ok(actual) = description.kind.parse()
+        {
+            cache().insert(description.name, actual);
+            kind.check(actual).map_err(|why| decode_error(key, why))?;
+        }
+        Ok(())
+    }
+}
+
+impl KeyRead {
+    fn into_request(self) -> Request {
+        let Some(ttl) = self.touch else {
+            return Request::Get(Get::new(self.bucket, self.key, self.options));
+        };
+        let action = Action::Expire(Lifetime::MsAtLeast(millis(ttl)));
+        Request::Write(Write {
+            keys: vec![KeyWrite::new(self.bucket, self.key, action)],
+            options: Options {
+                return_body: true,
+                ..self.options
+            },
+        })
     }
 }

@@ -6,7 +6,7 @@ use quorate_protocol::{
 
 /// The reason a node rejected a request. The request was not applied. The
 /// [`Error`](crate::Error) message has the details.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The write condition failed.

@@ -1,5 +1,4 @@
-//! The common parts of all request builders. A program sets the options, and then awaits the
-//! request.
+//! The state that all request builders share: option validation, sending and write retries.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,126 +6,134 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Answer, Backoff, KeyAnswer, KeyWrite, Lifetime, Request, Write};
+use quorate_protocol::{
+    Action, Answer, Backoff, Change, KeyAnswer, KeyWrite, Lifetime, Quorum, Request, Value, Write,
+};
 use tokio::time::Instant;
 
-use crate::client::{Client, deadline};
+use crate::client::{Client, deadline, remaining};
+use crate::context::Context;
 use crate::error::Error;
 use crate::explain::ExplainOutput;
+use crate::quorum::IntoQuorum;
 
-/// The minimum pause before a request of unknown outcome is sent again. The node that was asked may
-/// have gone down, and the other nodes need a moment to notice. The actual pause is random, up to
-/// twice as long, and doubles each time.
+/// The backoff before retrying a write with an unknown outcome, which gives the cluster time to
+/// detect a failed coordinator. Jitter adds up to 100%.
 const BACKOFF: Backoff = Backoff::from_millis(100, 60_000);
 
-/// The names of options that several methods set.
-pub(crate) const CONTEXT: &str = "a context";
-pub(crate) const TTL: &str = "a time to live";
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-pub(crate) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// What all requests under construction have in common.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestBuilder<R> {
     pub(crate) client: Client,
     pub(crate) request: R,
-    pub(crate) timeout: Option<Duration>,
-    /// The first invalid argument. Builder methods return no errors, so that a program can chain
-    /// them. The error is returned when the request is awaited.
+    pub(crate) timeout: Duration,
+    /// The first validation error. It is deferred until the request is awaited, so that builder
+    /// methods can be chained.
     invalid: Option<String>,
-    /// The names of the options that the program has set.
-    given: Vec<&'static str>,
-    /// The options that the operation has no use for, each with the reason.
+    options_set: Vec<&'static str>,
+    /// The options that do not apply to this operation, with the reason.
     forbidden: Vec<(&'static str, &'static str)>,
 }
 
 impl<R> RequestBuilder<R> {
-    pub(crate) fn new(client: Client, request: R) -> Self {
+    pub(crate) fn new(client: &Client, request: R) -> Self {
         RequestBuilder {
-            client,
+            client: client.clone(),
             request,
-            timeout: None,
+            timeout: client.timeout,
             invalid: None,
-            given: Vec::new(),
+            options_set: Vec::new(),
             forbidden: Vec::new(),
         }
     }
 
-    /// Records an invalid argument.
-    pub(crate) fn refuse(&mut self, reason: String) {
-        self.invalid.get_or_insert(reason);
+    pub(crate) fn invalidate(&mut self, reason: impl Into<String>) {
+        self.invalid.get_or_insert(reason.into());
     }
 
-    /// Records that the program sets an option. A second value is refused, because it would replace
-    /// the first one.
-    pub(crate) fn give(&mut self, option: &'static str) {
-        if self.is_given(option) {
-            self.refuse(given_twice(option));
+    /// Records that the caller has set an option. A duplicate or forbidden option is invalid.
+    pub(crate) fn mark_set(&mut self, option: &'static str) {
+        if self.options_set.contains(&option) {
+            self.invalidate(duplicate_option(option));
         }
         if let Some((_, why)) = self.forbidden.iter().find(|(name, _)| *name == option) {
-            self.refuse(format!(
-                "{option} has no effect, because {why}: leave it out"
-            ));
+            self.invalidate(format!("{option} has no effect: {why}; remove the option"));
         }
-        self.given.push(option);
+        self.options_set.push(option);
     }
 
-    /// Declares that the operation has no use for an option.
     pub(crate) fn forbid(&mut self, option: &'static str, why: &'static str) {
         self.forbidden.push((option, why));
     }
 
-    pub(crate) fn is_given(&self, option: &str) -> bool {
-        self.given.contains(&option)
+    pub(crate) fn options_set(&self) -> &[&'static str] {
+        &self.options_set
     }
 
-    /// The request, or the error for an invalid argument.
-    pub(crate) fn checked(self) -> Result<R, Error> {
-        match self.invalid {
+    /// Marks a quorum option as set, and converts its value.
+    pub(crate) fn quorum(
+        &mut self,
+        option: &'static str,
+        value: impl IntoQuorum,
+    ) -> Option<Quorum> {
+        self.mark_set(option);
+        let quorum = value.into_quorum();
+        quorum
+            .map_err(|why| self.invalidate(format!("{option}: {why}")))
+            .ok()
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        match self.invalid.clone() {
             Some(reason) => Err(Error::InvalidRequest { reason }),
-            None => Ok(self.request),
+            None => Ok(()),
         }
     }
 
-    /// The same draft with another request.
-    pub(crate) fn map<S>(self, convert: impl FnOnce(R) -> S) -> RequestBuilder<S> {
-        RequestBuilder {
-            client: self.client,
-            request: convert(self.request),
-            timeout: self.timeout,
-            invalid: self.invalid,
-            given: self.given,
-            forbidden: self.forbidden,
-        }
+    /// Returns the request, or the reason why it is invalid.
+    pub(crate) fn build(self) -> Result<R, String> {
+        self.invalid.map_or(Ok(self.request), Err)
     }
 
-    /// Sends the request, which `into` converts for the protocol.
     pub(crate) async fn send(self, into: impl FnOnce(R) -> Request) -> ExplainOutput<Answer> {
-        let (client, timeout) = (self.client.clone(), self.timeout);
-        match self.checked() {
-            Ok(request) => client.call_explained(into(request), timeout).await,
-            Err(error) => ExplainOutput::unsent(Err(error)),
+        if let Err(error) = self.validate() {
+            return ExplainOutput::unsent(Err(error));
         }
+        self.client
+            .call_explained(into(self.request), self.timeout)
+            .await
     }
 }
 
 impl RequestBuilder<Write> {
-    /// The write of the only key.
+    /// The only key of a write that is not a batch.
     pub(crate) fn key(&mut self) -> &mut KeyWrite {
         &mut self.request.keys[0]
     }
 
-    /// Sets the context, for the write or for its condition. `None` says that no value was read.
-    pub(crate) fn set_context(&mut self, context: Option<Bytes>) {
-        let context = context.unwrap_or_default();
-        if self.key().context.replace(context).is_some() {
-            self.refuse(given_twice(CONTEXT));
+    pub(crate) fn value(&mut self) -> &mut Value {
+        match &mut self.key().action {
+            Action::Put(new) => &mut new[0].value,
+            other => unreachable!("expected a put, found {other:?}"),
         }
     }
 
-    /// Sets how long the value lives.
-    pub(crate) fn set_lifetime(&mut self, lifetime: Lifetime) {
-        self.give(TTL);
+    pub(crate) fn change(&mut self) -> &mut Change {
+        match &mut self.key().action {
+            Action::Change(change) => change,
+            other => unreachable!("expected a CRDT update, found {other:?}"),
+        }
+    }
+
+    /// `None` means that the key was absent.
+    pub(crate) fn set_context(&mut self, context: Option<Context>) {
+        self.mark_set("context");
+        self.key().context = Some(context.unwrap_or_default().into());
+    }
+
+    pub(crate) fn set_ttl(&mut self, lifetime: Lifetime) {
+        self.mark_set("ttl");
         match &mut self.key().action {
             Action::Put(new) => new.iter_mut().for_each(|new| new.lifetime = Some(lifetime)),
             Action::Change(change) => change.lifetime = Some(lifetime),
@@ -135,26 +142,30 @@ impl RequestBuilder<Write> {
         }
     }
 
-    /// Refuses the options that the write would not use.
+    pub(crate) fn add_metadata(&mut self, name: String, value: String) {
+        let mut entries = self.value().meta.iter();
+        if entries.any(|(existing, _)| existing.eq_ignore_ascii_case(&name)) {
+            self.invalidate(duplicate_option(&format!("metadata entry '{name}'")));
+        }
+        self.value().meta.push((name, value));
+    }
+
+    /// Invalidates the write if it would ignore one of its options.
     pub(crate) fn check_options(&mut self) {
         let Write { keys, options } = &self.request;
         let needs_read = |encoded: &Bytes, has_context| {
             Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))
         };
         let reads = || keys.is_empty() || keys.iter().any(|key| key.begins_with_read(needs_read));
-        let why = if keys.iter().any(KeyWrite::overrides_context) {
-            "with the condition that the key is present, a put or delete removes all values, and \
-             not only those of its context: give one of the two"
+        if keys.iter().any(KeyWrite::overrides_context) {
+            self.invalidate("context has no effect: if_present replaces all siblings; remove one");
         } else if (options.r.is_some() || options.pr.is_some()) && !reads() {
-            "r and pr have no effect, because this write does not begin with a read: leave them out"
-        } else {
-            return;
-        };
-        self.refuse(why.to_owned());
+            self.invalidate("r and pr have no effect: this write does not read first; remove them");
+        }
     }
 
-    /// Sends a write of one key. While the outcome is unknown, this sends the retries that
-    /// [`Write::retry`] allows, until the timeout or the limit on retries is reached.
+    /// Sends a single-key write. While the outcome is unknown, sends the retries that
+    /// [`Write::retry`] allows, within the timeout and the retry budget.
     pub(crate) async fn send_write(mut self) -> ExplainOutput<KeyAnswer> {
         self.check_options();
         let Some(retry) = self.request.retry(Operation::tolerates_duplicate) else {
@@ -173,7 +184,7 @@ impl RequestBuilder<Write> {
         {
             let pause = BACKOFF.next(&mut retries);
             tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>())).await;
-            self.timeout = Some(deadline.saturating_duration_since(Instant::now()));
+            self.timeout = remaining(deadline);
             let next = self.clone().send_once().await;
             match &next.result {
                 // The value may include writes that came after the first attempt. A linearizable
@@ -184,88 +195,56 @@ impl RequestBuilder<Write> {
                 Err(_) => break,
             }
         }
-        // A refused retry says nothing about the first attempt, which may still run.
+        // A rejected retry says nothing about the first attempt, which may still be applied.
         first
     }
 
     async fn send_once(self) -> ExplainOutput<KeyAnswer> {
-        let explained = self.send(Request::Write).await;
-        explained.and_then(|answer| answer.of_key().map_err(|other| unexpected(&other, true)))
+        let output = self.send(Request::Write).await;
+        output.and_then(|answer| answer.of_key().map_err(|other| unexpected(&other, true)))
     }
 }
 
-/// The error for an option that a program sets twice.
-pub(crate) fn given_twice(option: &str) -> String {
-    format!("{option} is given twice: a request takes only one")
+pub(crate) fn duplicate_option(option: &str) -> String {
+    format!("{option} is set twice")
 }
 
-macro_rules! options {
-    ($($(#[$doc:meta])* $name:ident),*) => {
-        $($(#[$doc])*
-        pub fn $name(mut self, quorum: impl crate::quorum::IntoQuorum) -> Self {
-            self.0.give(stringify!($name));
-            match quorum.into_quorum() {
-                Ok(quorum) => self.0.request.options.$name = Some(quorum),
-                Err(why) => self.0.refuse(format!("{}: {why}", stringify!($name))),
-            }
-            self
-        })*
-
-        /// Sets the quorums and the other options at once.
-        #[doc(hidden)]
-        pub fn options(mut self, options: quorate_protocol::Options) -> Self {
-            self.0.request.options = options;
-            self
-        }
-
-        /// The timeout. The default is 5 seconds.
-        pub fn timeout(mut self, timeout: impl Into<Option<std::time::Duration>>) -> Self {
-            self.0.give("timeout");
-            self.0.timeout = timeout.into();
-            self
-        }
-    };
-}
-
-pub(crate) use options;
-
-/// Lets a request be awaited, with or without an explanation. The request has a method `run`.
-macro_rules! awaited {
-    ($name:ty => $result:ty) => {
-        impl $name {
-            /// Also returns an explanation of how the request was carried out.
+/// Implements `IntoFuture` and `explain` for a request with an `async fn run(self)`. The long form
+/// takes generic parameters and the lifetime of the future.
+macro_rules! impl_request {
+    ([$($generics:tt)*] $life:lifetime, $name:ty => $output:ty) => {
+        impl<$($generics)*> $name {
+            /// Also returns an execution trace, even if the request fails. Call this last.
             pub fn explain(mut self) -> crate::explain::ExplainRequest<Self> {
-                self.0.request.options.explain = true;
+                self.builder.request.options.explain = true;
                 crate::explain::ExplainRequest(self)
             }
         }
 
-        impl std::future::IntoFuture for $name {
-            type Output = Result<$result, crate::error::Error>;
-            type IntoFuture = crate::requests::Pending<'static, Self::Output>;
+        impl<$($generics)*> IntoFuture for $name {
+            type Output = Result<$output, crate::error::Error>;
+            type IntoFuture = crate::requests::BoxFuture<$life, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
                 Box::pin(async move { self.run().await.result })
             }
         }
 
-        impl std::future::IntoFuture for crate::explain::ExplainRequest<$name> {
-            type Output = crate::explain::ExplainOutput<$result>;
-            type IntoFuture = crate::requests::Pending<'static, Self::Output>;
+        impl<$($generics)*> IntoFuture for crate::explain::ExplainRequest<$name> {
+            type Output = crate::explain::ExplainOutput<$output>;
+            type IntoFuture = crate::requests::BoxFuture<$life, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
                 Box::pin(self.0.run())
             }
         }
     };
+    ($name:ty => $output:ty) => {
+        crate::requests::impl_request!([] 'static, $name => $output);
+    };
 }
 
-pub(crate) use awaited;
-
-/// The answer about the only key of a read.
-pub(crate) fn of_key(answer: Answer) -> Result<KeyAnswer, Error> {
-    answer.of_key().map_err(|other| unexpected(&other, false))
-}
+pub(crate) use impl_request;
 
 pub(crate) fn unexpected(answer: &Answer, write: bool) -> Error {
     Error::UnexpectedResponse {

@@ -10,23 +10,21 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// What one user has seen of the cluster's keys. A session
-/// ([`Client::in_session`](crate::Client::in_session)) gives these guarantees for each key,
-/// regardless of `r`, `w` and the nodes that answer:
+/// Session guarantees for one user, enabled by [`Client::in_session`](crate::Client::in_session).
 ///
-/// - *Read your writes*: a read returns the session's earlier writes, or newer values that replaced
-///   them.
-/// - *Monotonic reads*: a read returns no older state than earlier reads did. A value whose removal
-///   the session has seen does not reappear.
-/// - *Monotonic writes* and *writes follow reads*: a put without a context replaces what the
-///   session has seen, and nothing else.
+/// They hold per key, regardless of `r`, `w` and the nodes that respond:
 ///
-/// If no reachable node has everything that the session has seen, a read is repeated until it times
-/// out. It is then refused as [`SessionNotSatisfied`](crate::Refusal::SessionNotSatisfied). There
-/// are no guarantees across keys, or for listings. If a write returns the key's values, these are
-/// the values that the answering node has.
+/// - *Read your writes*: a read returns the session's earlier writes or newer values.
+/// - *Monotonic reads*: a read never returns an older state than an earlier read, and deleted
+///   values do not reappear.
+/// - *Monotonic writes* and *writes follow reads*: a put without a context replaces exactly the
+///   versions that the session has seen.
 ///
-/// A session can be converted to text, and continued in another process:
+/// If no reachable node has caught up, a read is retried until its timeout and then rejected with
+/// [`SessionNotSatisfied`](crate::Refusal::SessionNotSatisfied). There are no guarantees across
+/// keys, or for values that a write returns.
+///
+/// A session can be serialized as a string and continued in another process:
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -44,12 +42,9 @@ use serde::{Deserialize, Serialize};
 /// # }
 /// ```
 ///
-/// A session takes about 100 bytes for each key that it has used, and more for a large set. If it
-/// becomes too large, begin another one or use [`Session::forget`]. It is cheap to clone, and
-/// clones share one state.
-///
-/// Requests of one session can run at the same time. If the future of a write is dropped before it
-/// is ready, the session has not seen that write.
+/// A session grows by about 100 bytes per key, and more for large sets; use [`Session::forget`] or
+/// start a new one to bound it. Clones share their state, and requests may run concurrently. A
+/// cancelled write is not recorded in the session.
 #[derive(Clone, Debug, Default)]
 pub struct Session(Arc<Mutex<Keys>>);
 
@@ -66,7 +61,7 @@ impl Session {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets what the session has seen of a key. The next read returns any state of it.
+    /// Removes a key from the session, so that the next read may return any version.
     pub fn forget(&self, bucket: &str, key: &str) {
         let mut keys = self.keys();
         if let Some(bucket) = keys.get_mut(bucket) {
@@ -100,9 +95,9 @@ impl fmt::Display for Session {
     }
 }
 
-/// A text is not a session, or only a part of one. Begin a new session instead.
+/// The error returned when a string is not a valid [`Session`]. Start a new session instead.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("not a session, or not all of it: {reason}")]
+#[error("invalid or truncated session token: {reason}")]
 pub struct ParseSessionError {
     reason: String,
 }

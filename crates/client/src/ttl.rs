@@ -1,18 +1,18 @@
-//! The time to live (TTL) of a value.
+//! The time to live (TTL) of a key.
 
 use std::time::Duration;
 
-/// How long a value lives: a [`Duration`] from 1 second to 10 years, [`Ttl::UNLIMITED`], or
-/// the time that [`Ttl::until_ms`] sets.
+/// A time to live: a [`Duration`] from 1 second to 10 years, an
+/// [absolute expiry time](Ttl::until_ms), or [`Ttl::UNLIMITED`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ttl(pub(crate) quorate_protocol::Lifetime);
 
 impl Ttl {
-    /// Until the value is deleted or replaced, even if its bucket has a
-    /// [`ttl`](crate::Bucket::ttl).
+    /// Never expires, even if the bucket has a
+    /// [default TTL](crate::EnsureBucketRequest::default_ttl).
     pub const UNLIMITED: Ttl = Ttl(quorate_protocol::Lifetime::Unlimited);
 
-    /// Until this time, in milliseconds since the Unix epoch.
+    /// Expires at this time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn until_ms(expires_ms: u64) -> Ttl {
         Ttl(quorate_protocol::Lifetime::Until(expires_ms))
@@ -20,8 +20,11 @@ impl Ttl {
 }
 
 impl From<Duration> for Ttl {
-    /// For this time from now on.
     fn from(ttl: Duration) -> Self {
         Ttl(ttl.into())
     }
+}
+
+pub(crate) fn millis(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)
 }

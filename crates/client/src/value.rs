@@ -1,70 +1,137 @@
-//! The values of a key: its siblings, and the context of their read.
+//! Opaque values: objects, their siblings, and conversions to bytes.
 
-use bytes::Bytes;
+use std::borrow::Cow;
+use std::sync::Arc;
 
-/// The current values of a key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Object {
-    key: String,
-    /// One value, or several concurrent ones.
-    pub siblings: Vec<Sibling>,
-    /// The context of the read. A put or delete with this context replaces exactly these values.
-    pub context: Bytes,
-}
+use bytes::{Bytes, BytesMut};
+use quorate_protocol::FoundValue;
 
-/// A value with its content type and metadata.
+use crate::context::Context;
+
+/// A key with its current values and causal context, as returned by
+/// [`Bucket::get`](crate::Bucket::get).
+///
+/// An object usually has one value: read it with [`text`](Self::text), [`json`](Self::json) or
+/// [`one`](Self::one). Concurrent writes leave several, which [`resolve`](Self::resolve) merges.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Value {
-    /// The bytes, exactly as a client has stored them.
-    pub data: Bytes,
-    /// The media type, if the value has one.
-    pub content_type: Option<String>,
-    /// The metadata: names and texts.
-    pub meta: Vec<(String, String)>,
+pub struct Object {
+    /// The key.
+    pub key: String,
+    /// The concurrent versions. There is at least one.
+    pub siblings: Vec<Sibling>,
+    /// The causal context. A put or delete with this context replaces exactly these siblings.
+    pub context: Context,
 }
 
-/// One of a key's current values.
+/// One version of an [`Object`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Sibling {
     /// The value with its content type and metadata.
     pub value: Value,
-    /// The id of the write that stored it, for display and for
-    /// [`if_match`](crate::PutRequest::if_match).
+    /// The version id, for [`if_match`](crate::PutRequest::if_match).
     pub dot: String,
-    /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
+    /// The expiry time in milliseconds since the Unix epoch, if there is one.
     pub expires_ms: Option<u64>,
 }
 
-impl Object {
-    /// The values of a key.
-    pub(crate) fn new(key: &str, siblings: Vec<Sibling>, context: Bytes) -> Self {
-        Object {
-            key: key.to_owned(),
-            siblings,
-            context,
-        }
-    }
+/// Stored bytes with their content type and metadata.
+#[derive(Clone, Eq, Debug)]
+pub struct Value {
+    /// The stored bytes.
+    pub data: Bytes,
+    /// The media type, if one was set.
+    pub content_type: Option<String>,
+    /// User metadata as name-value pairs.
+    pub meta: Vec<(String, String)>,
+    /// Only for error messages.
+    pub(crate) key: Arc<str>,
+}
 
-    /// A key with these values, for tests.
-    #[cfg(test)]
-    pub(crate) fn of(key: &str, values: &[&'static str]) -> Self {
-        let sibling = |text: &&'static str| Sibling {
-            value: quorate_protocol::Value::new(*text).into(),
-            dot: String::new(),
-            expires_ms: None,
-        };
-        Object {
-            key: key.to_owned(),
-            siblings: values.iter().map(sibling).collect(),
-            context: Bytes::new(),
-        }
-    }
-
-    /// The key that was read.
-    #[must_use]
-    pub fn key(&self) -> &str {
-        &self.key
+impl PartialEq for Value {
+    fn eq(&self, other: &Self) -> bool {
+        self.data == other.data
+            && self.content_type == other.content_type
+            && self.meta == other.meta
     }
 }
+
+impl AsRef<[u8]> for Value {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Sibling {
+    pub(crate) fn new(key: &str, stored: FoundValue) -> Self {
+        Sibling {
+            value: Value {
+                data: stored.value.data,
+                content_type: stored.value.content_type,
+                meta: stored.value.meta,
+                key: key.into(),
+            },
+            dot: stored.dot,
+            expires_ms: stored.expires_ms,
+        }
+    }
+}
+
+#[cfg(test)]
+impl Object {
+    pub(crate) fn of(key: &str, values: &[&'static str]) -> Self {
+        let stored = values.iter().map(|text| FoundValue {
+            value: quorate_protocol::Value::new(*text),
+            dot: String::new(),
+            expires_ms: None,
+        });
+        Object {
+            key: key.to_owned(),
+            siblings: stored.map(|stored| Sibling::new(key, stored)).collect(),
+            context: Context::default(),
+        }
+    }
+}
+
+/// A string or byte buffer that [`Bucket::put`](crate::Bucket::put) can store.
+///
+/// Owned buffers are moved, and borrowed ones are copied.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a string or byte buffer",
+    note = "use `put_json` to store a serializable value"
+)]
+pub trait IntoBytes {
+    /// Converts the value to the bytes to store.
+    fn into_bytes(self) -> Bytes;
+}
+
+impl<T: AsRef<[u8]> + ?Sized> IntoBytes for &T {
+    fn into_bytes(self) -> Bytes {
+        Bytes::copy_from_slice(self.as_ref())
+    }
+}
+
+impl<const N: usize> IntoBytes for [u8; N] {
+    fn into_bytes(self) -> Bytes {
+        Bytes::copy_from_slice(&self)
+    }
+}
+
+impl<T: ToOwned<Owned: IntoBytes> + ?Sized> IntoBytes for Cow<'_, T> {
+    fn into_bytes(self) -> Bytes {
+        self.into_owned().into_bytes()
+    }
+}
+
+macro_rules! impl_into_bytes {
+    ($($owned:ty),*) => {$(
+        impl IntoBytes for $owned {
+            fn into_bytes(self) -> Bytes {
+                self.into()
+            }
+        }
+    )*};
+}
+
+impl_into_bytes!(Bytes, BytesMut, String, Vec<u8>, Box<[u8]>);

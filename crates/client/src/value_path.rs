@@ -4,10 +4,15 @@
 use std::collections::BTreeMap;
 
 use quorate_crdt::{Field, Kind as FieldKind, Operation, Value};
+use quorate_protocol::BucketKind;
 
 use crate::bucket::Bucket;
 use crate::crdt::CrdtUpdateRequest;
+use crate::entry::{CrdtValue, decode_error};
 use crate::error::Error;
+use crate::reads::{ExpectedKind, GetRequest, convert};
+
+type Decoder<T> = fn(Option<Value>) -> Result<T, String>;
 
 /// Where a value is: in a key, or in a field of a map.
 #[derive(Clone, Debug)]
@@ -39,51 +44,42 @@ impl ValuePath {
         fields.collect::<Result<_, _>>().map_err(|e| e.to_string())
     }
 
-    pub(crate) fn valid_fields(&self) -> Result<Vec<Field>, Error> {
-        let fields = self.fields();
-        fields.map_err(|reason| Error::InvalidRequest { reason })
+    /// Reads the value at this path. `kind` is the bucket kind if the path has no fields.
+    pub(crate) fn get<T: 'static>(&self, kind: BucketKind, decode: Decoder<T>) -> GetRequest<T> {
+        let kind = if self.path.is_empty() {
+            kind
+        } else {
+            BucketKind::Map
+        };
+        let mut builder = self.bucket.read(&self.key, ExpectedKind::Crdt(kind));
+        if let Err(reason) = self.fields() {
+            builder.invalidate(reason);
+        }
+        let path = self.clone();
+        GetRequest::new(builder, move |entry| path.decode(convert(entry)?, decode))
     }
 
-    pub(crate) async fn read(&self) -> Result<Option<Value>, Error> {
-        let fields = self.valid_fields()?;
-        let value = self
-            .bucket
-            .get_crdt(&self.key)
-            .await?
-            .map(|shown| shown.value);
-        self.select(fields, value)
-    }
-
-    /// The value of this place in the value of its key.
-    pub(crate) fn select(
+    /// Extracts and decodes the value at this path from the value of the whole key.
+    pub(crate) fn decode<T>(
         &self,
-        fields: Vec<Field>,
-        mut value: Option<Value>,
-    ) -> Result<Option<Value>, Error> {
-        for field in fields {
+        root: Option<CrdtValue>,
+        decode: Decoder<T>,
+    ) -> Result<T, Error> {
+        let value = self.select(root.map(|root| root.value));
+        value
+            .and_then(decode)
+            .map_err(|why| decode_error(&self.key, why))
+    }
+
+    fn select(&self, mut value: Option<Value>) -> Result<Option<Value>, String> {
+        for field in self.fields()? {
             value = match value {
                 Some(Value::Map(mut fields)) => fields.remove(&field),
-                Some(other) => return Err(self.not_a("map", &other)),
+                Some(other) => return Err(type_mismatch("map", &other)),
                 None => None,
             };
         }
         Ok(value)
-    }
-
-    pub(crate) fn unreadable(&self, reason: String) -> Error {
-        let key = self.key.clone();
-        Error::Decode { key, reason }
-    }
-
-    /// The error for a value in a bucket of another kind.
-    pub(crate) fn not_a(&self, expected: &str, found: &Value) -> Error {
-        let found = match found {
-            Value::Counter(_) => "a counter",
-            Value::Set(_) => "a set",
-            Value::Map(_) => "a map",
-            _ => "another value",
-        };
-        self.unreadable(format!("it is {found}, not a {expected}"))
     }
 
     pub(crate) fn change(&self, operation: Operation) -> CrdtUpdateRequest {
@@ -110,7 +106,7 @@ impl ValuePath {
     ) -> CrdtUpdateRequest {
         match fields {
             Ok(fields) => self.bucket.change(&self.key, &within(fields, operation)),
-            Err(reason) => self.bucket.change(&self.key, &operation).refuse(reason),
+            Err(reason) => self.bucket.change(&self.key, &operation).invalid(reason),
         }
     }
 }
@@ -122,4 +118,8 @@ pub(crate) fn within(fields: Vec<Field>, operation: Operation) -> Operation {
         remove: Vec::new(),
     };
     fields.into_iter().rev().fold(operation, update)
+}
+
+pub(crate) fn type_mismatch(expected: &str, found: &Value) -> String {
+    format!("expected {expected}, found {}", found.kind_name())
 }

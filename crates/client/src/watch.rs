@@ -1,77 +1,104 @@
 //! Watches, which stream the changes of keys, and mirrors, which are local caches that a watch
 //! updates.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_notify::{Cluster, Event, Target, WatchError, Watches};
+use futures_core::Stream;
+use quorate_notify::{Cluster, Event, Target, Watch as Subscription, WatchError, Watches};
 use quorate_protocol::KeyContent;
 
 use crate::bucket::Bucket;
 use crate::client::Client;
 use crate::entry::Entry;
 use crate::error::Error;
+use crate::stream::{SyncFuture, stream_methods};
 
-/// What a [`Watch`] reports.
+/// An event of a [`Watch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WatchEvent {
-    /// A key holds this now.
+    /// The current value of a key.
     Value(Entry),
-    /// This key has no value now: it was deleted, has expired, or was never written.
+    /// This key was deleted, has expired, or never existed.
     Absent(String),
-    /// The events so far are the values that were present when the watch began. It comes once.
+    /// All initial values have been delivered. Sent once.
     Ready,
 }
 
-/// Follows a key or a prefix. See [`Bucket::watch`]. Dropping it ends the watch.
+/// A [`Stream`] of changes, created by [`Bucket::watch`] or [`Bucket::watch_prefix`]. Dropping it
+/// cancels the watch.
+///
+/// # Errors
+///
+/// Node and network failures only delay events, and no timeout applies. The stream ends only after
+/// one of these errors:
+///
+/// - [`Error::Refused`] if the client may not read the bucket, a name is invalid, or the prefix
+///   matches more than 10,000 keys.
+/// - [`Error::InvalidRequest`] if the client is in a session.
+#[must_use = "streams do nothing unless polled"]
 #[derive(Debug)]
-pub struct Watch(
-    /// `None` if the client is in a session.
-    Option<quorate_notify::Watch>,
-);
+pub struct Watch {
+    /// Resolves to the next event and the subscription. `None` once the stream has ended.
+    pending: Option<SyncFuture<Result<(Event, Subscription), Error>>>,
+}
 
 impl Watch {
-    /// Waits for the next event. Failures of nodes and links only delay it. No event is lost if the
-    /// future is dropped.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Refused`] if the watch has ended: the client may not read the bucket, a name is not
-    /// valid, or the prefix has more than 10,000 keys. [`Error::InvalidRequest`] if the client is
-    /// in a session.
-    pub async fn next(&mut self) -> Result<WatchEvent, Error> {
-        let watch = self.0.as_mut().ok_or_else(in_session)?;
-        Ok(match watch.next().await.map_err(ended)? {
-            Event::Key(key, Some(shown)) => WatchEvent::Value(entry(&key, shown.content.clone())?),
+    fn new(subscription: Result<Subscription, Error>) -> Watch {
+        let pending = Some(SyncFuture::new(async move {
+            let mut subscription = subscription?;
+            let event = subscription.next().await.map_err(ended)?;
+            Ok((event, subscription))
+        }));
+        Watch { pending }
+    }
+
+    stream_methods!(WatchEvent);
+}
+
+impl Stream for Watch {
+    type Item = Result<WatchEvent, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(pending) = &mut self.pending else {
+            return Poll::Ready(None);
+        };
+        let result = ready!(pending.poll(cx));
+        self.pending = None;
+        let (event, subscription) = result?;
+        *self = Watch::new(Ok(subscription));
+        Poll::Ready(Some(Ok(match event {
+            Event::Key(key, Some(state)) => WatchEvent::Value(entry(&key, state.content.clone())?),
             Event::Key(key, None) => WatchEvent::Absent(key.to_string()),
             Event::Ready => WatchEvent::Ready,
-        })
+        })))
     }
 }
 
-/// The keys of a prefix in memory. See [`Bucket::mirror`]. It is cheap to clone, and follows the
-/// cluster until the last clone is dropped.
+/// An in-memory cache of a key prefix, created by [`Bucket::mirror`]. Cloning is cheap, and updates
+/// continue until the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Mirror(Arc<quorate_notify::Watch>);
+pub struct Mirror(Arc<Subscription>);
 
 impl Mirror {
-    /// What a key holds. The key includes the prefix. `None` if it has no value, or has another
-    /// prefix.
+    /// Returns the cached entry for a full key, or `None` if it is absent or outside the prefix.
     ///
     /// # Errors
     ///
-    /// As [`Watch::next`]. A cluster that is out of reach is no error.
+    /// Those of a [`Watch`]. An unreachable cluster is not an error.
     pub fn get(&self, key: &str) -> Result<Option<Entry>, Error> {
         let content = self.0.inspect(|watcher| watcher.get(key).cloned());
         let content = content.map_err(ended)?;
         content.map(|content| entry(key, content)).transpose()
     }
 
-    /// All keys that have a value, in their order.
+    /// Returns all cached entries in key order.
     ///
     /// # Errors
     ///
-    /// As [`Mirror::get`].
+    /// Those of a [`Watch`].
     pub fn entries(&self) -> Result<Vec<Entry>, Error> {
         let all = self.0.inspect(|watcher| {
             let values = watcher.values();
@@ -81,11 +108,11 @@ impl Mirror {
         all.map_err(ended)?
     }
 
-    /// How old the values may be: the mirror has every change that its region had this long ago.
+    /// Returns an upper bound on staleness, relative to the local region.
     ///
-    /// This is 1 to 2 s while all nodes of the region answer, although changes arrive within
-    /// milliseconds. It is up to a minute while a node is down. It grows while the cluster is out
-    /// of reach. Values do not expire in that time.
+    /// Changes usually arrive within milliseconds, but the bound is 1 to 2 s in a healthy region,
+    /// and up to a minute while a node is down. While the cluster is unreachable, it keeps growing
+    /// and cached values do not expire.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.0.age().unwrap_or(Duration::MAX)
@@ -93,41 +120,49 @@ impl Mirror {
 }
 
 impl Bucket {
-    /// Watches a key of any kind. The watch first reports the present value or its absence, then
-    /// [`WatchEvent::Ready`], and then what changes.
+    /// Watches a key in a bucket of any kind. The stream yields the current state, then
+    /// [`WatchEvent::Ready`], then changes.
     ///
-    /// It may skip states in between. It always ends with what a read in the client's region
-    /// returns. It never goes back to an older state while nodes are healthy. Watches of the same
-    /// key share their reads. This method needs a tokio runtime.
+    /// It may skip intermediate states, but converges to what a read in the client's region
+    /// returns, and never regresses while nodes are healthy. Watches of the same key share their
+    /// reads.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
     /// use quorate_client::WatchEvent;
     ///
-    /// let mut watch = client.bucket("cart").watch("ada");
-    /// loop {
-    ///     match watch.next().await? {
-    ///         WatchEvent::Value(entry) => println!("{:?}", entry.one()?.data),
-    ///         WatchEvent::Absent(_) => println!("no cart"),
+    /// let mut watch = client.bucket("settings").watch("currency");
+    /// while let Some(event) = watch.try_next().await? {
+    ///     match event {
+    ///         WatchEvent::Value(entry) => println!("{}", entry.text()?),
+    ///         WatchEvent::Absent(_) => println!("not set"),
     ///         WatchEvent::Ready => {}
     ///     }
     /// }
+    /// # Ok(())
     /// # }
     /// ```
-    pub fn watch(&self, key: impl Into<String>) -> Watch {
-        self.watch_target(Target::Key(key.into()))
-    }
-
-    /// Watches all keys that begin with a prefix, up to 10,000. See [`Bucket::watch`].
-    pub fn watch_prefix(&self, prefix: impl Into<String>) -> Watch {
-        self.watch_target(Target::Prefix(prefix.into()))
-    }
-
-    /// Keeps all keys that begin with a prefix in memory, up to 10,000. The mirror answers without
-    /// a request, also while the cluster is out of reach.
     ///
-    /// This waits until the mirror has the present values, however long the cluster is out of
-    /// reach. Dropping the future leaves nothing behind.
+    /// # Panics
+    ///
+    /// If called outside a tokio runtime.
+    pub fn watch(&self, key: impl Into<String>) -> Watch {
+        Watch::new(self.subscribe(Target::Key(key.into())))
+    }
+
+    /// Watches up to 10,000 keys with this prefix. See [`watch`](Self::watch).
+    ///
+    /// # Panics
+    ///
+    /// If called outside a tokio runtime.
+    pub fn watch_prefix(&self, prefix: impl Into<String>) -> Watch {
+        Watch::new(self.subscribe(Target::Prefix(prefix.into())))
+    }
+
+    /// Caches up to 10,000 keys with this prefix in memory, and keeps them up to date. Lookups send
+    /// no request and work while the cluster is unreachable.
+    ///
+    /// This waits for the initial values without a timeout.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -141,17 +176,20 @@ impl Bucket {
     ///
     /// # Errors
     ///
-    /// As [`Watch::next`].
+    /// Those of a [`Watch`].
     pub async fn mirror(&self, prefix: impl Into<String>) -> Result<Mirror, Error> {
-        let mut watch = self.watch_prefix(prefix).0.ok_or_else(in_session)?;
+        let mut watch = self.subscribe(Target::Prefix(prefix.into()))?;
         // The first event comes when the watcher has all present values.
         watch.next().await.map_err(ended)?;
         Ok(Mirror(Arc::new(watch)))
     }
 
-    fn watch_target(&self, target: Target) -> Watch {
-        let watch = || self.client.watches().watch(&self.name, target, || ());
-        Watch((!self.client.is_in_session()).then(watch))
+    fn subscribe(&self, target: Target) -> Result<Subscription, Error> {
+        if self.client.is_in_session() {
+            let reason = "watches do not support sessions; use a client without a session".into();
+            return Err(Error::InvalidRequest { reason });
+        }
+        Ok(self.client.watches().watch(&self.name, target, || ()))
     }
 }
 
@@ -186,11 +224,6 @@ impl Client {
 
 fn entry(key: &str, content: KeyContent) -> Result<Entry, Error> {
     Entry::new(key.to_owned(), content)
-}
-
-fn in_session() -> Error {
-    let reason = "watches do not support sessions: watch without the session".to_owned();
-    Error::InvalidRequest { reason }
 }
 
 fn ended(error: WatchError) -> Error {

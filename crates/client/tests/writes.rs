@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_client::internal::InProcess;
-use quorate_client::{Bucket, Client, Error, Session};
+use quorate_client::{Bucket, Bytes, Client, Error, Session};
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
     Action, Answer, BucketDescription, BucketKind, Condition, Consistency, Header, KeyAnswer,
@@ -243,7 +243,7 @@ async fn a_batch_can_have_writes_to_several_buckets() -> Result<(), Error> {
     let batch = orders.batch().write(put);
     let batch = batch.write(stock.set("ada/apples").remove("3"));
     let contexts = batch.write(stock.delete("ada/pears")).await?;
-    assert_eq!(contexts, [Some("context".into()), None, None]);
+    assert_eq!(contexts, [Some(Bytes::from("context").into()), None, None]);
     let sent = node.asked().remove(1);
     assert_eq!(sent.buckets().collect::<Vec<_>>(), ["b", "stock", "stock"]);
 
@@ -283,7 +283,7 @@ async fn listings_and_watches_in_a_session_are_refused() {
     let refused = |error| assert!(matches!(error, Some(Error::InvalidRequest { .. })));
     refused(bucket.keys().await.err());
     refused(bucket.range("a").await.err());
-    refused(bucket.watch("k").next().await.err());
+    refused(bucket.watch("k").try_next().await.err());
     refused(bucket.mirror("a").await.err());
     assert_eq!(node.asked(), []);
 }

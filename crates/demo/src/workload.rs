@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Bucket, Client, EnsureBucketRequest, Error, Kind, Quorum};
+use quorate_client::{Client, EnsureBucketRequest, Error, Kind, Quorum};
 use rand::Rng;
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
@@ -47,20 +47,20 @@ pub(crate) async fn create_buckets(clients: &Clients) -> Result<(), String> {
 }
 
 /// The properties of a bucket whose requests wait only for a quorum of their own region.
-pub(crate) fn by_region(bucket: &Bucket) -> EnsureBucketRequest {
-    bucket.r(Quorum::Local).w(Quorum::Local)
+pub(crate) fn by_region(bucket: EnsureBucketRequest) -> EnsureBucketRequest {
+    bucket.default_r(Quorum::Local).default_w(Quorum::Local)
 }
 
 /// Creates a bucket in `eu`, and waits until all regions know it.
 pub(crate) async fn create_bucket(
     clients: &Clients,
     name: &str,
-    properties: impl FnOnce(&Bucket) -> EnsureBucketRequest,
+    properties: impl FnOnce(EnsureBucketRequest) -> EnsureBucketRequest,
 ) -> Result<(), String> {
     let until = Instant::now() + KNOWN_MAX;
-    let setup = properties(&clients[&Region::Eu].bucket(name));
+    let setup = properties(clients[&Region::Eu].ensure_bucket(name));
     let made = loop {
-        let made = async { setup.clone().ensure().await?.properties().await };
+        let made = async { setup.clone().await?.properties().await };
         match made.await {
             Ok(made) => break made,
             // A node can be ready while it reaches only its own region. Creating a bucket needs the
@@ -156,10 +156,7 @@ impl Shop {
         value: &[u8],
         w: Quorum,
     ) -> Result<(), Error> {
-        let put = client
-            .bucket(key.bucket)
-            .put(&key.name, value.to_vec())
-            .w(w);
+        let put = client.bucket(key.bucket).put(&key.name, value).w(w);
         let done = put.await;
         let text = String::from_utf8_lossy(value);
         self.record.wrote(key, &text, &[], WriteOutcome::of(&done));
@@ -186,7 +183,7 @@ impl Shop {
             .map(|data| String::from_utf8_lossy(data).into_owned())
             .collect();
         let began = Instant::now();
-        let put = client.bucket(key.bucket).put(&key.name, text.to_owned());
+        let put = client.bucket(key.bucket).put(&key.name, text);
         let done = put.context(context).await;
         self.record
             .wrote(key, text, &shown, WriteOutcome::of(&done));

@@ -18,7 +18,7 @@ fn union(siblings: Vec<BTreeSet<u32>>) -> BTreeSet<u32> {
 async fn a_bucket_of_kind_redis_can_be_created() -> Result {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    client.bucket("redis-0").kind(Kind::Redis).ensure().await?;
+    client.ensure_bucket("redis-0").kind(Kind::Redis).await?;
     Ok(())
 }
 
@@ -35,7 +35,7 @@ async fn siblings_are_an_error_unless_the_program_resolves_them() -> Result {
     let Error::Siblings(found) = error else {
         panic!("{error}");
     };
-    assert_eq!((found.key(), found.siblings.len()), ("n", 2));
+    assert_eq!((&*found.key, found.siblings.len()), ("n", 2));
     // The resolver may use local variables. Its result is not stored.
     let mut calls = 0;
     let read = numbers.get_json("n").resolve(|siblings| {
@@ -86,7 +86,7 @@ async fn invalid_arguments_are_not_sent() -> Result {
     );
     assert_eq!(client.bucket("b").get("k").await?, None);
 
-    let people = client.bucket("people").kind(Kind::Map).ensure().await?;
+    let people = client.ensure_bucket("people").kind(Kind::Map).await?;
     let nameless = people.map("ada").counter("");
     let (changed, read) = (nameless.add(1).await, nameless.get().await);
     assert!(
@@ -109,18 +109,19 @@ async fn invalid_arguments_are_not_sent() -> Result {
 async fn ensure_creates_a_bucket_or_changes_it() -> Result {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let setup = client.bucket("carts").kind(Kind::Set).n(2);
-    let (here, there) = tokio::join!(setup.clone().ensure(), setup.clone().ensure());
+    let setup = client.ensure_bucket("carts").kind(Kind::Set).n(2);
+    let (here, there) = tokio::join!(setup.clone(), setup.clone());
     here?.set("ada").add("milk").await?;
     there?;
-    let carts = client.bucket("carts").r("all").ensure().await?;
+    let carts = client.ensure_bucket("carts").default_r("all").await?;
     let changed = carts.properties().await?;
     assert_eq!(changed.kind(), Some(Kind::Set));
     for property in [("n", "2".to_owned()), ("r", "all".to_owned())] {
         assert!(changed.properties().contains(&property), "{changed:?}");
     }
     // Nothing has to be changed.
-    setup.r("all").ensure().await?.ensure().await?;
+    setup.default_r("all").await?;
+    client.ensure_bucket("carts").await?;
     assert_eq!(carts.properties().await?, changed);
     assert!(carts.set("ada").get().await?.iter().eq(["milk"]));
 
@@ -129,17 +130,24 @@ async fn ensure_creates_a_bucket_or_changes_it() -> Result {
         if name == "plain" {
             client.bucket(name).put("k", "v").await?;
         }
-        let error = client.bucket(name).kind(Kind::Map).ensure().await;
+        let error = client.ensure_bucket(name).kind(Kind::Map).await;
         let refusal = error.as_ref().err().and_then(Error::refusal);
         assert!(refusal == Some(Refusal::Conflict), "{error:?}");
     }
     let half_an_hour = Duration::from_secs(1_800);
-    let plain = client.bucket("plain").ttl(half_an_hour).ensure().await?;
+    let plain = client
+        .ensure_bucket("plain")
+        .default_ttl(half_an_hour)
+        .await?;
     let ttl = ("ttl", "30m".to_owned());
     assert!(plain.properties().await?.properties().contains(&ttl));
-    let error = plain.w("some").ensure().await.unwrap_err();
+    let error = client
+        .ensure_bucket("plain")
+        .default_w("some")
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("w: 'some'"), "{error}");
-    plain.drop().await?;
+    client.drop_bucket(plain.name()).await?;
     assert!(!plain.properties().await?.is_created());
     Ok(())
 }
@@ -163,7 +171,7 @@ async fn listings_return_at_most_the_limit() -> Result {
 async fn counters_sets_and_maps_have_handles() -> Result {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let hits = client.bucket("hits").kind(Kind::Counter).ensure().await?;
+    let hits = client.ensure_bucket("hits").kind(Kind::Counter).await?;
     let home = hits.counter("home");
     assert_eq!(home.get().await?, 0);
     assert_eq!(home.add(5).await?, 5);
@@ -176,7 +184,7 @@ async fn counters_sets_and_maps_have_handles() -> Result {
     home.delete().await?;
     assert_eq!(home.get().await?, 0);
 
-    let tags = client.bucket("tags").kind(Kind::Set).ensure().await?;
+    let tags = client.ensure_bucket("tags").kind(Kind::Set).await?;
     let post = tags.set("post");
     post.add_all(["rust", "databases", "news"]).await?;
     post.remove_all(["databases", "news"]).await?;
@@ -184,7 +192,7 @@ async fn counters_sets_and_maps_have_handles() -> Result {
     post.remove("rust").await?;
     assert!(post.get().await?.iter().eq(["quorums"]));
 
-    let people = client.bucket("people").kind(Kind::Map).ensure().await?;
+    let people = client.ensure_bucket("people").kind(Kind::Map).await?;
     let ada = people.map("ada");
     ada.register("name").set("Ada").await?;
     ada.flag("admin").set(true).await?;
@@ -225,8 +233,11 @@ fn is_out_of_bounds(error: &Error) -> bool {
 #[tokio::test]
 async fn five_of_thirty_requests_are_within_the_maximum() -> Result {
     let cluster = Cluster::start(3);
-    let requests = cluster.client().bucket("requests").kind(Kind::Counter);
-    requests.ensure().await?;
+    let requests = cluster
+        .client()
+        .ensure_bucket("requests")
+        .kind(Kind::Counter);
+    requests.await?;
     let mut clients = JoinSet::new();
     for number in 0..30 {
         let requests = cluster.client_at(1 + number % 3).bucket("requests");
@@ -249,9 +260,8 @@ async fn a_counter_in_a_map_has_bounds_too() -> Result {
     let cluster = Cluster::start(1);
     let shop = cluster
         .client()
-        .bucket("shop")
+        .ensure_bucket("shop")
         .kind(Kind::Map)
-        .ensure()
         .await?;
     let shoes = shop.map("shoes").counter("stock");
     assert_eq!(shoes.add(1).max(1).await?, 1);
@@ -265,7 +275,7 @@ async fn a_counter_in_a_map_has_bounds_too() -> Result {
 async fn a_method_for_another_kind_of_bucket_is_refused_with_the_right_one() -> Result {
     let cluster = Cluster::start(1);
     let client = cluster.client();
-    let hits = client.bucket("hits").kind(Kind::Counter).ensure().await?;
+    let hits = client.ensure_bucket("hits").kind(Kind::Counter).await?;
     let error = hits.put("home", "5").await.unwrap_err().to_string();
     assert!(error.contains("use `Bucket::counter`"), "{error}");
     hits.counter("home").add(1).await?;
@@ -285,8 +295,8 @@ async fn a_method_for_another_kind_of_bucket_is_refused_with_the_right_one() -> 
 #[tokio::test]
 async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
     let cluster = Cluster::start(3);
-    let carts = cluster.client().bucket("carts").kind(Kind::Set);
-    let carts = carts.ensure().await?;
+    let carts = cluster.client().ensure_bucket("carts").kind(Kind::Set);
+    let carts = carts.await?;
     let cart = carts.set("ada");
     let is_refused = |error: &Error| error.refusal() == Some(Refusal::ConditionFailed);
     cart.add("milk").if_absent().await?;
@@ -308,8 +318,8 @@ async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
 #[tokio::test]
 async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     let cluster = Cluster::start(5);
-    let orders = cluster.client().bucket("orders").group_by("/");
-    let orders = orders.ensure().await?;
+    let orders = cluster.client().ensure_bucket("orders").group_by("/");
+    let orders = orders.await?;
     for number in 0..30 {
         let key = format!("ada/{number:04}");
         orders.put_json(&key, &json!({ "number": number })).await?;
@@ -341,8 +351,8 @@ async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     assert!(error.to_string().contains("group"), "{error}");
 
     // A batch can write to other buckets with the same groups.
-    let stock = cluster.client().bucket("stock").kind(Kind::Counter);
-    let stock = stock.group_by("/").ensure().await?;
+    let stock = cluster.client().ensure_bucket("stock").kind(Kind::Counter);
+    let stock = stock.group_by("/").await?;
     let take = || stock.counter("ada/tea").add(-1).min(-1);
     let sale = |key: &str| orders.batch().write(put(key)).write(take());
     sale("ada/0032").await?;
@@ -372,10 +382,10 @@ async fn a_range_returns_every_kind_of_value() -> Result {
     assert_eq!(Object::try_from(found[0].clone())?.siblings.len(), 2);
     assert!(matches!(found[0].one(), Err(Error::Siblings(_))));
 
-    let hits = client.bucket("hits").kind(Kind::Counter).ensure().await?;
+    let hits = client.ensure_bucket("hits").kind(Kind::Counter).await?;
     hits.counter("home").add(5).await?;
     assert_eq!(hits.range("").json().await?, [("home".to_owned(), 5)]);
-    let carts = client.bucket("carts").kind(Kind::Set).ensure().await?;
+    let carts = client.ensure_bucket("carts").kind(Kind::Set).await?;
     carts.set("ada").add("milk").await?;
     let read = carts.range("").json::<Vec<String>>().await?;
     assert_eq!(read[0].1, ["milk"]);
@@ -388,7 +398,7 @@ async fn every_kind_of_value_can_expire() -> Result {
     let cluster = Cluster::start(3);
     let client = cluster.client();
     for kind in [Kind::Register, Kind::Lww, Kind::Counter, Kind::Set] {
-        let bucket = client.bucket(kind.to_string()).kind(kind).ensure().await?;
+        let bucket = client.ensure_bucket(kind.to_string()).kind(kind).await?;
         assert!(
             !bucket.expire("k", HOUR).await?,
             "{kind}: there is no value"
@@ -453,13 +463,9 @@ async fn an_option_without_an_effect_is_refused() -> Result {
     const HOUR: Duration = Duration::from_secs(3_600);
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let b = client.bucket("b").group_by("/").ensure().await?;
-    let counters = client
-        .bucket("counters")
-        .kind(Kind::Counter)
-        .ensure()
-        .await?;
-    let sets = client.bucket("sets").kind(Kind::Set).ensure().await?;
+    let b = client.ensure_bucket("b").group_by("/").await?;
+    let counters = client.ensure_bucket("counters").kind(Kind::Counter).await?;
+    let sets = client.ensure_bucket("sets").kind(Kind::Set).await?;
     let (counter, set) = (counters.counter("k"), sets.set("k"));
     let seen = b.put("k", "before").await?;
     let before = b.get("k").await?;
@@ -490,7 +496,7 @@ async fn an_option_without_an_effect_is_refused() -> Result {
         b.keys().start("a").start("b");
         b.range("a").prefix("b");
         counter.incr().op_id("a").op_id("b");
-        client.bucket("new").n(1).n(2).ensure();
+        client.ensure_bucket("new").n(1).n(2);
         // An option would replace another one.
         put().if_absent().if_present();
         put().if_match("a:1").if_unchanged(seen.clone());
@@ -504,7 +510,11 @@ async fn an_option_without_an_effect_is_refused() -> Result {
         b.delete("k").context(seen.clone()).pr(1);
         b.keys().page_bytes(100);
         counter.incr().r("all");
-        counter.incr().context(None);
+        b.keys().sloppy(true);
+        b.keys().limit(0).r("some");
+        b.get_all([""; 0]).r("some");
+        b.update_json("n", |_: Vec<u32>| None::<u32>).w("some");
+        in_session.batch().write(put());
         counter.delete().ttl(HOUR);
         set.add("a").op_id("17");
         set.add("a").retry();

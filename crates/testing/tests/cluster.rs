@@ -77,8 +77,8 @@ async fn counted(client: &Client) -> Result<i64, Error> {
 async fn counters_work_and_clusters_are_independent() -> Result<(), Error> {
     let (one, other) = (Cluster::start(3), Cluster::start(1));
     for cluster in [&one, &other] {
-        let hits = cluster.client().bucket("hits");
-        hits.kind(Kind::Counter).ensure().await?;
+        let hits = cluster.client().ensure_bucket("hits");
+        hits.kind(Kind::Counter).await?;
     }
     let client = one.client();
     for _ in 0..10 {
@@ -285,7 +285,7 @@ async fn the_merged_value_contains_each_update_once() -> Result<(), Error> {
 async fn an_update_without_a_primary_adds_a_sibling_or_fails() -> Result<(), Error> {
     for kind in [Kind::Register, Kind::Lww] {
         let cluster = Cluster::start(5);
-        let bucket = cluster.client().bucket("b").kind(kind).ensure().await?;
+        let bucket = cluster.client().ensure_bucket("b").kind(kind).await?;
         let keys: Vec<String> = (0..100).map(|number| format!("key-{number}")).collect();
         for key in &keys {
             bucket.put_json(key, &[1]).w(Quorum::All).await?;

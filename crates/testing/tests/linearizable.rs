@@ -8,12 +8,13 @@ use quorate_testing::Cluster;
 #[tokio::test]
 async fn a_key_has_one_truth_and_rising_tokens() -> Result<(), Error> {
     let cluster = Cluster::start(3);
-    let names = cluster.client().bucket("names");
+    let names = cluster.client().ensure_bucket("names");
     let names = names.consistency(Consistency::Linearizable);
-    let names = names.ensure().await?;
+    let names = names.await?;
     let shown = names.properties().await?;
     assert_eq!(shown.consistency(), Consistency::Linearizable);
-    let changed = names.consistency(Consistency::Eventual).ensure().await;
+    let reconfigure = cluster.client().ensure_bucket("names");
+    let changed = reconfigure.consistency(Consistency::Eventual).await;
     assert_eq!(changed.unwrap_err().refusal(), Some(Refusal::Conflict));
 
     let first = names.put("ada", "1").if_absent().fenced().await?;

@@ -15,8 +15,8 @@ const LEASE: Duration = Duration::from_secs(2);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 async fn create(cluster: &Cluster) -> Result<Bucket, Error> {
-    let locks = cluster.client().bucket("locks");
-    locks.consistency(Consistency::Linearizable).ensure().await
+    let locks = cluster.client().ensure_bucket("locks");
+    locks.consistency(Consistency::Linearizable).await
 }
 
 #[tokio::test]

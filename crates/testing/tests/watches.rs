@@ -13,13 +13,15 @@ const SOON: Duration = Duration::from_secs(20);
 
 async fn next(watch: &mut Watch) -> Result<String, Error> {
     let event = tokio::time::timeout(SOON, watch.next()).await;
-    Ok(match event.expect("an event")? {
-        WatchEvent::Value(entry) => {
-            format!("{}={}", entry.key, entry.json::<serde_json::Value>()?)
-        }
-        WatchEvent::Absent(key) => format!("{key} absent"),
-        WatchEvent::Ready => "ready".to_owned(),
-    })
+    Ok(
+        match event.expect("an event").expect("the watch is open")? {
+            WatchEvent::Value(entry) => {
+                format!("{}={}", entry.key, entry.json::<serde_json::Value>()?)
+            }
+            WatchEvent::Absent(key) => format!("{key} absent"),
+            WatchEvent::Ready => "ready".to_owned(),
+        },
+    )
 }
 
 #[tokio::test]
@@ -41,7 +43,7 @@ async fn a_watch_reports_puts_deletes_expiry_and_the_drop_of_its_bucket() -> Res
     assert_eq!(next(&mut watch).await?, "k3=3");
     bucket.expire("k3", Duration::from_secs(1)).await?;
     while next(&mut watch).await? != "k3 absent" {}
-    bucket.drop().await?;
+    cluster.client().drop_bucket("b").await?;
     assert_eq!(next(&mut watch).await?, "k1 absent");
     Ok(())
 }
@@ -49,8 +51,8 @@ async fn a_watch_reports_puts_deletes_expiry_and_the_drop_of_its_bucket() -> Res
 #[tokio::test]
 async fn a_watch_of_a_counter_goes_on_whichever_node_stops() -> Result<(), Error> {
     let cluster = Cluster::start(3);
-    let views = cluster.client().bucket("views").kind(Kind::Counter);
-    let views = views.ensure().await?;
+    let views = cluster.client().ensure_bucket("views").kind(Kind::Counter);
+    let views = views.await?;
     let mut watch = views.watch("home");
     assert_eq!(
         [next(&mut watch).await?, next(&mut watch).await?],
@@ -99,7 +101,7 @@ async fn alter(client: &Client, name: &str, regions: &[&str]) {
 async fn a_watch_goes_on_when_its_region_loses_or_gains_the_replica_set() -> Result<(), Error> {
     let cluster = Cluster::in_regions(&["eu", "us"]);
     let client = cluster.client();
-    let bucket = client.bucket("b").replica_set("shop").ensure().await?;
+    let bucket = client.ensure_bucket("b").replica_set("shop").await?;
     let mut watch = bucket.watch("k");
     while next(&mut watch).await? != "ready" {}
     let mut number = 0;
@@ -123,4 +125,5 @@ async fn a_watch_that_cannot_work_ends_with_an_error() {
     let mut watch = cluster.client().bucket("b").watch("k".repeat(2_000));
     let error = next(&mut watch).await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
+    assert!(watch.next().await.is_none());
 }

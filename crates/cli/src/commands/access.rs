@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Subcommand;
 use quorate_access::{ACCESS_KEY, AccessTable, BucketPattern, Credential, Grant, Role};
-use quorate_client::Client;
+use quorate_client::{Client, Context};
 use quorate_protocol::{CLUSTER_BUCKET, Quorum};
 use rand::RngCore as _;
 use serde_json::json;
@@ -193,7 +193,7 @@ pub(crate) fn now_s() -> u64 {
 }
 
 /// Reads the credentials, and the context to replace them.
-pub(crate) async fn read(client: &Client) -> Result<(AccessTable, Option<bytes::Bytes>), Failure> {
+pub(crate) async fn read(client: &Client) -> Result<(AccessTable, Option<Context>), Failure> {
     read_from(client, Quorum::Local).await
 }
 
@@ -201,7 +201,7 @@ pub(crate) async fn read(client: &Client) -> Result<(AccessTable, Option<bytes::
 pub(crate) async fn read_from(
     client: &Client,
     quorum: Quorum,
-) -> Result<(AccessTable, Option<bytes::Bytes>), Failure> {
+) -> Result<(AccessTable, Option<Context>), Failure> {
     // Fallbacks may not have the table, so only primaries count.
     let bucket = client.bucket(CLUSTER_BUCKET);
     let found = bucket.get(ACCESS_KEY).r(quorum).pr(quorum).await;

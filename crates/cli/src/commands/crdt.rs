@@ -1,10 +1,7 @@
 //! `quorate counter`, `quorate set` and `quorate map`
 
-use bytes::Bytes;
 use clap::{Args, Subcommand};
-use quorate_client::{
-    Bucket, CrdtUpdate, CrdtUpdateRequest, CrdtValue, FencedRequest, GetCrdtRequest,
-};
+use quorate_client::{Bucket, Context, CrdtUpdateRequest, CrdtValue, FencedRequest, GetRequest};
 use quorate_crdt::json::Request;
 use quorate_crdt::{Bound, Field, Operation, Value};
 use quorate_protocol::{BucketKind, Explanation, Lifetime, timestamp_text};
@@ -167,8 +164,8 @@ struct ChangeOptions {
     show: bool,
 
     /// The context of an earlier answer for this key: remove only what was read
-    #[arg(long, value_parser = output::parse_context)]
-    context: Option<Bytes>,
+    #[arg(long)]
+    context: Option<Context>,
 
     /// An id by which a counter recognises the operation, if it was sent before under the same id
     /// [default: a new one]
@@ -260,9 +257,7 @@ impl Get {
             }
         };
         let write = WriteArgs::default();
-        let (shown, explanation) = self
-            .key
-            .send(format, write, build, GetCrdtRequest::explain)?;
+        let (shown, explanation) = self.key.send(format, write, build, GetRequest::explain)?;
         print(format, &self.key, shown.as_ref(), explanation.as_ref())?;
         shown.map(drop).ok_or_else(|| self.key.absent())
     }
@@ -320,7 +315,7 @@ impl ChangeOptions {
                 change.fenced()
             }
         };
-        let explain = FencedRequest::<CrdtUpdateRequest<CrdtUpdate>>::explain;
+        let explain = FencedRequest::<CrdtUpdateRequest>::explain;
         let (written, explanation) = key.send(format, self.write, build, explain)?;
         let shown = written.value.as_ref();
         if format == Format::Json {
@@ -340,7 +335,7 @@ fn document_of(key: &KeyArgs, shown: Option<&CrdtValue>) -> Json {
     if let Some(shown) = shown {
         document["type"] = shown.typed().kind_name().into();
         document["value"] = shown.typed().to_json();
-        document["context"] = output::context_text(&shown.context).into();
+        document["context"] = shown.context.to_string().into();
         if let Some(expires_ms) = shown.expires_ms {
             document["expires"] = timestamp_text(expires_ms).into();
         }

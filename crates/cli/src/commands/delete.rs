@@ -1,7 +1,6 @@
 //! `quorate delete`
 
-use bytes::Bytes;
-use quorate_client::{Bucket, DeleteRequest, FencedRequest};
+use quorate_client::{Bucket, Context, DeleteRequest, FencedRequest};
 use serde_json::json;
 
 use crate::explain;
@@ -22,8 +21,8 @@ pub(crate) struct Delete {
     at: KeyArgs,
 
     /// The context of an earlier answer for this key: delete only the values that were read
-    #[arg(long, value_parser = output::parse_context)]
-    context: Option<Bytes>,
+    #[arg(long)]
+    context: Option<Context>,
 
     #[command(flatten)]
     condition: ConditionArgs,

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_client::{Bytes, CrdtValue, Entry, GetRequest, Object};
+use quorate_client::{Context, CrdtValue, GetRequest, Object};
 use quorate_protocol::{Explanation, FoundValue, timestamp_text};
 use serde::Serialize;
 
@@ -75,10 +75,10 @@ impl Get {
                     None => get,
                 }
             },
-            GetRequest::<Entry>::explain,
+            GetRequest::explain,
         )?;
         let (siblings, context) = match entry {
-            None => (Vec::new(), Bytes::new()),
+            None => (Vec::new(), Context::default()),
             Some(entry) => match (CrdtValue::try_from(entry.clone()), &self.file) {
                 (Ok(_), Some(_)) => {
                     return Err(Failure::new(
@@ -99,7 +99,7 @@ impl Get {
             output::json(&Document {
                 bucket: &self.at.bucket,
                 key: &self.at.key,
-                context: output::context_text(&context),
+                context: context.to_string(),
                 siblings: siblings.iter().map(ShownSibling::of).collect(),
                 explain: explanation.as_ref(),
             })?;
@@ -112,7 +112,7 @@ impl Get {
             }
             (_, None) if format == Format::Json => Ok(()),
             ([single], None) => output::value(&single.value.data),
-            (siblings, _) => Err(self.siblings_error(siblings, &output::context_text(&context))),
+            (siblings, _) => Err(self.siblings_error(siblings, &context.to_string())),
         }
     }
 

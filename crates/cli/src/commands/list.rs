@@ -154,7 +154,7 @@ async fn print<T>(
     let mut chunk = String::new();
     let mut last = None;
     let ended = loop {
-        let item = match range.next().await {
+        let item = match range.try_next().await {
             Ok(Some(item)) => item,
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use quorate_client::{Bucket, FencedRequest, PutRequest};
+use quorate_client::{Bucket, Context, FencedRequest, PutRequest};
 use quorate_protocol::Lifetime;
 use serde_json::json;
 
@@ -44,8 +44,8 @@ pub(crate) struct Put {
 
     /// The context of an earlier answer for this key: replace exactly the values that were read; or
     /// none, to keep all values
-    #[arg(long, value_parser = output::parse_context)]
-    context: Option<Bytes>,
+    #[arg(long)]
+    context: Option<Context>,
 
     /// The value's media type
     #[arg(long, value_name = "TYPE")]
@@ -111,7 +111,7 @@ impl Put {
             let stored = json!({
                 "bucket": self.at.bucket,
                 "key": self.at.key,
-                "context": output::context_text(&written.value),
+                "context": written.value.to_string(),
             });
             let stored = output::with_token(stored, written.fencing_token());
             output::json(&explain::with(stored, explanation.as_ref()))?;

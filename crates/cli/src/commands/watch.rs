@@ -54,8 +54,9 @@ impl Watch {
             }
             let writer = Writer::start(Box::new(io::stdout()));
             let ended = loop {
-                let event = match watch.next().await {
-                    Ok(event) => event,
+                let event = match watch.try_next().await {
+                    Ok(Some(event)) => event,
+                    Ok(None) => break Ok(()),
                     Err(error) => break Err(Failure::of_request(&error)),
                 };
                 let text = match (event, format) {

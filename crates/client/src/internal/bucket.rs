@@ -1,24 +1,23 @@
 //! Raw protocol requests for a bucket.
 
-use bytes::Bytes;
 use quorate_protocol::{
     Action, Answer, BucketAction, BucketDescription, BucketRequest, NewValue, Request, Write,
 };
 
 use crate::bucket::Bucket;
+use crate::context::Context;
 use crate::error::Error;
 use crate::explain::ExplainOutput;
-use crate::requests::{RequestBuilder, awaited, unexpected};
-use crate::writes::{conditions, stored, write_options};
+use crate::options::{condition_options, context_option, write_options};
+use crate::requests::{RequestBuilder, impl_request, unexpected};
+use crate::writes::PutRequest;
 
-/// A restore under construction: await it to send it. The result is a context that covers only the
-/// restored values.
-///
-/// Sends one request at a time. If the future is dropped before it is ready, either all values may
-/// be stored or none.
-#[must_use = "a request is sent when it is awaited"]
+/// An atomic put of several siblings. Await it to get a context that covers only them.
+#[must_use = "requests do nothing unless awaited"]
 #[derive(Clone, Debug)]
-pub struct RestoreRequest(RequestBuilder<Write>);
+pub struct RestoreRequest {
+    builder: RequestBuilder<Write>,
+}
 
 #[doc(hidden)]
 impl Bucket {
@@ -42,17 +41,20 @@ impl Bucket {
     ///
     /// The bucket's limit on siblings does not apply. An `lww` bucket takes one value.
     pub fn restore(&self, key: impl Into<String>, values: Vec<NewValue>) -> RestoreRequest {
-        RestoreRequest(self.write(key, Action::Put(values)))
+        let builder = self.write(key, Action::Put(values));
+        RestoreRequest { builder }
     }
 }
 
 impl RestoreRequest {
     write_options!();
-    conditions!();
+    context_option!();
+    condition_options!();
 
-    async fn run(self) -> ExplainOutput<Bytes> {
-        stored(self.0).await
+    async fn run(self) -> ExplainOutput<Context> {
+        let builder = self.builder;
+        PutRequest { builder }.run().await
     }
 }
 
-awaited!(RestoreRequest => Bytes);
+impl_request!(RestoreRequest => Context);

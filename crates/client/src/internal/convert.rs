@@ -6,7 +6,6 @@ use quorate_protocol as protocol;
 use crate::bucket_properties::BucketDescription;
 use crate::entry::{Content, CrdtValue, Entry};
 use crate::explain::Explanation;
-use crate::quorum::IntoQuorum;
 use crate::ttl::Ttl;
 use crate::value::{Sibling, Value};
 
@@ -32,51 +31,18 @@ impl From<protocol::Lifetime> for Ttl {
 }
 
 #[doc(hidden)]
-impl IntoQuorum for protocol::Quorum {
-    fn into_quorum(self) -> Result<protocol::Quorum, String> {
-        Ok(self)
-    }
-}
-
-#[doc(hidden)]
-impl From<protocol::Value> for Value {
-    fn from(value: protocol::Value) -> Self {
-        let protocol::Value {
-            data,
-            content_type,
-            meta,
-        } = value;
-        Value {
-            data,
-            content_type,
-            meta,
-        }
-    }
-}
-
-#[doc(hidden)]
 impl From<Value> for protocol::Value {
     fn from(value: Value) -> Self {
         let Value {
             data,
             content_type,
             meta,
+            ..
         } = value;
         protocol::Value {
             data,
             content_type,
             meta,
-        }
-    }
-}
-
-#[doc(hidden)]
-impl From<protocol::FoundValue> for Sibling {
-    fn from(found: protocol::FoundValue) -> Self {
-        Sibling {
-            value: found.value.into(),
-            dot: found.dot,
-            expires_ms: found.expires_ms,
         }
     }
 }

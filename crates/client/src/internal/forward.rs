@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Explained, Header, QuorumTimeout, Refusal, Request};
+use quorate_protocol::{
+    Answer, Explained, Header, QuorumTimeout, Refusal, Request, TIMEOUT_DEFAULT,
+};
 use quorate_ring::NodeId;
 
 use crate::client::Client;
@@ -21,7 +23,11 @@ impl Client {
             return self.ask_node(notify.node, header, request).await;
         }
         let timeout = Duration::from_millis(header.timeout_ms.into());
-        let timeout = (!timeout.is_zero()).then_some(timeout);
+        let timeout = if timeout.is_zero() {
+            TIMEOUT_DEFAULT
+        } else {
+            timeout
+        };
         let timer = self.begin(&request);
         let explained = self.execute(request, timeout, header).await;
         timer.finish(&explained.result);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Answer, ApplyLayout, BootstrapThrottle, ClusterStatus, KnownLayouts, Repair, Repaired, Request,
-    TIMEOUT_DEFAULT,
 };
 use quorate_ring::{Layout, MAX_NODES, NodeSpec};
 use tokio::task::JoinSet;
@@ -200,7 +199,7 @@ impl Client {
         let computation = APPLY_TIME_PER_NODE * apply.nodes.len().min(MAX_NODES) as u32;
         let request = Request::Apply(Box::new(apply));
         match self
-            .call(request, Some(TIMEOUT_DEFAULT + computation))
+            .call(request, Some(self.timeout.saturating_add(computation)))
             .await?
         {
             Answer::Applied(version) => Ok(version),

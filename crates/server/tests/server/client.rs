@@ -8,7 +8,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, Error, Quorum};
+use quorate_client::{Client, Context, Error, Quorum};
 
 use crate::common::{Cluster, TIMEOUT};
 
@@ -170,11 +170,11 @@ fn a_context_that_was_altered_is_refused() {
     run(async {
         let bucket = cluster.client().await.bucket("b");
         let context = bucket.put("k", "x").await.unwrap();
-        let mut altered = context.to_vec();
+        let mut altered = context.as_ref().to_vec();
         *altered.last_mut().unwrap() ^= 1;
         let error = bucket
             .put("k", "y")
-            .context(Bytes::from(altered))
+            .context(Context::from(Bytes::from(altered)))
             .await
             .unwrap_err();
         assert!(

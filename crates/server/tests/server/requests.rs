@@ -186,7 +186,7 @@ fn impossible_requests_are_refused_with_the_reason() {
         let error = client
             .bucket("b")
             .put("k", "x")
-            .context(bytes::Bytes::from("?"))
+            .context("Pw".parse::<quorate_client::Context>().unwrap())
             .await
             .unwrap_err();
         assert!(error.to_string().contains("context"), "{error}");

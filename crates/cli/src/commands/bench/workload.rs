@@ -2,9 +2,8 @@
 
 use std::cell::RefCell;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use quorate_client::{Bucket, Error};
+use quorate_client::{Bucket, Context, Error};
 use rand::distr::weighted::WeightedIndex;
 use rand::{Rng, RngCore};
 
@@ -44,7 +43,7 @@ pub(super) struct Workload<'a> {
     bucket: Bucket,
     /// With `--overwrite`, the keys without a write in flight, by number, and the contexts of their
     /// values. Two writes to a key at the same time would leave siblings.
-    idle: RefCell<Vec<(u64, Bytes)>>,
+    idle: RefCell<Vec<(u64, Context)>>,
     /// With `--workload`, the popularity of the keys.
     zipfian: Option<WeightedIndex<f64>>,
 }
@@ -115,7 +114,7 @@ impl<'a> Workload<'a> {
             RequestKind::Put if self.args.workload.is_some() => (self.choose_key(), None),
             RequestKind::Put => (
                 format!("put-{:016x}", rand::rng().next_u64()),
-                Some(Bytes::new()),
+                Some(Context::default()),
             ),
             RequestKind::ReadModifyWrite => {
                 let key = self.choose_key();
@@ -127,7 +126,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Reads a key that must have a value, and returns its context.
-    async fn get(&self, key: String) -> Result<Bytes, String> {
+    async fn get(&self, key: String) -> Result<Context, String> {
         let get = self.bucket.get(key).options(self.args.read_options());
         match get.timeout(self.args.timeout.timeout).await {
             Ok(Some(found)) => Ok(found.context),
@@ -159,7 +158,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Writes a random value, which does not compress. Without a context, it replaces all values.
-    async fn put(&self, key: String, context: Option<Bytes>) -> Result<Bytes, Error> {
+    async fn put(&self, key: String, context: Option<Context>) -> Result<Context, Error> {
         let mut value = vec![0; self.args.size];
         rand::rng().fill_bytes(&mut value);
         let mut put = self.bucket.put(key, value);

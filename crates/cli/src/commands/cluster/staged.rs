@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use quorate_client::{Client, Object};
+use quorate_client::{Client, Context, Object};
 use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, NamedSet, Quorum};
 use quorate_report::{STAGED_PREFIX, STAGED_SET_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
@@ -134,7 +134,7 @@ pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
 pub(super) struct Staged {
     pub(super) changes: BTreeMap<String, StagedChange>,
     /// The causal context of each staged change, which is needed to replace or delete it.
-    contexts: BTreeMap<String, bytes::Bytes>,
+    contexts: BTreeMap<String, Context>,
 }
 
 impl Staged {

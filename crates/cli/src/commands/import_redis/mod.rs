@@ -271,7 +271,7 @@ impl Target {
             let has_database = source.select(number)?;
             let mut keys = bucket.keys().r(Quorum::Majority).timeout(self.timeout);
             let mut page = Vec::new();
-            while let Some(key) = runtime.block_on(keys.next()).map_err(failed)? {
+            while let Some(key) = runtime.block_on(keys.try_next()).map_err(failed)? {
                 page.push(key);
                 if !keys.is_page_end() {
                     continue;
